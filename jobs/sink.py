@@ -67,6 +67,7 @@ async def _run(
     take_over: bool,
     check_files: bool,
     purge: bool,
+    keep_changes: bool,
     every_s: float | None,
 ) -> bool:
     async with await connect_async(namespace=namespace) as store:
@@ -83,6 +84,7 @@ async def _run(
             by_event_time=by_event_time,
             check_files=check_files,
             purge=purge,
+            keep_changes=keep_changes,
             warn=_warn,
             every_s=every_s,
         )
@@ -105,6 +107,7 @@ def _warn(text: str) -> None:
 @click.option("--take-over", is_flag=True, help="Start even if another run is active, which then stops.")
 @click.option("--check-files", is_flag=True, help="Check that all cold files in use exist, and remove the others.")
 @click.option("--purge", is_flag=True, help="Erase deleted, replaced and expired values from all files now.")
+@click.option("--keep-changes", is_flag=True, help="With --purge: but not those that wait for consumer groups.")
 @click.option(
     "--every",
     "every_s",
@@ -121,6 +124,7 @@ def main(
     take_over: bool,
     check_files: bool,
     purge: bool,
+    keep_changes: bool,
     every_s: float | None,
 ) -> None:
     """Move old items to the cold tier."""
@@ -128,7 +132,9 @@ def main(
         raise click.UsageError("--every can't be combined with --table, --before, --by-event-time or --purge")
     try:
         run = run or run_name()
-        ok = asyncio.run(_run(namespace, tables, before, by_event_time, run, take_over, check_files, purge, every_s))
+        ok = asyncio.run(
+            _run(namespace, tables, before, by_event_time, run, take_over, check_files, purge, keep_changes, every_s)
+        )
     except TimeTierError as error:
         print(f"timetier sink: {error}", file=sys.stderr)
         ok = False

@@ -108,6 +108,7 @@ class LocalRouter(BaseRouter):
                 by_event_time=options.by_event_time,
                 check_files=options.check_files,
                 purge=options.purge,
+                keep_changes=options.keep_changes,
                 warn=logger.warning,
             )
         return report.errors

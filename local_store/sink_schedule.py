@@ -114,7 +114,8 @@ class LocalSinkRuns(SinkRuns):
         has_failed = bool(runs) and runs[-1]["state"] == FAILED and bool(runs[-1].get("purge"))
         # Which tier has an item is up to the test: it calls `sink()`, and may check that report.
         before = _NOTHING_SINKS if self._clock.ahead_s else None
-        return SinkOptions(before, purge=self._is_erasure_late() and not has_failed)
+        purge = self._is_erasure_late() and not has_failed
+        return SinkOptions(before, purge=purge, keep_changes=purge)
 
     def _is_erasure_late(self) -> bool:
         """Return whether files may have deleted values that are older than `erase_within` by the next run."""

@@ -241,12 +241,17 @@ def _shortages(reports: _Reports) -> _Alarms:
 
 def _consumers(reports: _Reports) -> _Alarms:
     for lag in reports.router.get("consumers", ()):
+        if lost := lag.get("lost_owners"):  # a Router of 0.9 does not count them
+            yield (
+                f"consumer {lag['table']}/{lag['group']}",
+                f"changes of {count(lost, 'owner')} are no longer kept: it will get gaps in their place",
+            )
         if lag["lag_s"] >= LAG_ALARM_S:
             failing = f", {lag['failing']:,} failing" if lag["failing"] else ""
             behind = f"{count(lag['owners'], 'owner')} behind{failing}; {count(lag['workers'], 'worker')}"
             yield (
                 f"consumer {lag['table']}/{lag['group']}",
-                f"changes have waited for {duration(lag['lag_s'])} ({behind})",
+                f"changes have waited for {duration(lag['lag_s'])} ({behind}), and are kept for half of erase_within",
             )
         elif lag.get("unknown_s", 0.0) >= LAG_ALARM_S:
             yield (

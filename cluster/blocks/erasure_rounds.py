@@ -9,6 +9,7 @@ from ..timelines.internal import Internal
 
 RECORD_KEY = item_key(0, b"run")
 POPPED_SHARE = 0.25  # the fraction of `erase_within` for which a popped item may be kept
+CHANGES_SHARE = 0.5  # the same for a change that waits for a consumer group
 
 # Steps of a round, see `sink/erasure.py`.
 BLOCKS, FILES, REMOVAL, ENDED = "blocks", "files", "removal", "ended"

@@ -10,6 +10,7 @@ import logging
 import re
 import time
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -17,9 +18,10 @@ from ..admin.lasting_losses import lasting_loss
 from ..admin.stored_files import check_stored_files, known_damage
 from ..catalog.horizon_lowering import lower_horizons
 from ..client.store import AsyncStore
-from ..errors import InvalidRequest, Unavailable
+from ..consumers.waiting import await_running_groups, lost_owners
+from ..errors import InvalidRequest, TimeTierError, Unavailable
 from ..keys import MAX_TIMESTAMP, MIN_TIMESTAMP, is_parts_table, main_table
-from ..messages import CLOCK_TOLERANCE_US
+from ..messages import CLOCK_TOLERANCE_US, KEPT_CHANGES
 from ..placement.topology import Topology
 from ..scripting.clocks import cluster_time
 from ..scripting.drive import drive
@@ -56,6 +58,7 @@ async def sink_once(
     purge: bool,
     warn: Callable[[str], None],
     every_s: float | None = None,
+    keep_changes: bool = False,
 ) -> SinkReport:
     """Make a run that the Router has admitted, and report its end.
 
@@ -73,7 +76,16 @@ async def sink_once(
     tasks = tables_to_sink(topology, tables, before, by_event_time, now_us, store.config.sink.max_wait)
     logger.info("run %s begins%s, for the tables %s", run, " a purge" * purge, ", ".join(tables) or "(none)")
     report = await run_sink(
-        store, tasks, run, now_us, check_files=check_files, purge=purge, cadence=cadence, absent=absent, warn=warn
+        store,
+        tasks,
+        run,
+        now_us,
+        check_files=check_files,
+        purge=purge,
+        keep_changes=keep_changes,
+        cadence=cadence,
+        absent=absent,
+        warn=warn,
     )
     if report.expiry_held_at and cadence is not None:  # nobody reads the report of a scheduled run
         warn("expiry waits after a long stop or a jump of the clock: if that is right, run `timetier clocks --confirm`")
@@ -170,6 +182,15 @@ def _check_units(topology: Topology, names: tuple[str, ...], before: int | str |
             TableUnit.of(name, policy).check("before", before, "")
 
 
+async def _let_groups_catch_up(store: ClusterStore, now_us: int) -> int | None:
+    """Wait for the consumer groups that have workers. Return `purges_changes_us` for a run that then begins at `now_us`."""
+    began_s = store.view.now()
+    with suppress(TimeTierError):  # no group can work then, and erasure comes first
+        if await drive(await_running_groups(store.view), store.carrier):
+            return now_us + CLOCK_TOLERANCE_US - int((store.view.now() - began_s) * 1e6)
+    return None
+
+
 async def run_sink(
     store: ClusterStore,
     tasks: list[TableSink],
@@ -178,6 +199,7 @@ async def run_sink(
     *,
     check_files: bool = False,
     purge: bool = False,
+    keep_changes: bool = False,
     cadence: Cadence | None = None,
     absent: Mapping[int, str] | None = None,
     warn: Callable[[str], None] = logger.warning,
@@ -204,6 +226,9 @@ async def run_sink(
         absent = await drive(find_absent(store.view, settings), store.carrier)
     reporter = asyncio.create_task(_report_periodically(store, run, last))
     try:
+        drops_changes = purge and not keep_changes and KEPT_CHANGES.is_open(store.view.routing.topology.cluster_version)
+        purges_us = await _let_groups_catch_up(store, now_us) if drops_changes and not absent else 0
+        settings = replace(settings, purges_changes_us=purges_us)
         present = [group for group in range(store.view.routing.topology.storage_groups) if group not in absent]
         failures = await drive(lower_horizons(store.view, present), store.carrier)
         report = await sink_in_shares(
@@ -217,6 +242,9 @@ async def run_sink(
             progress=last.append,
         )
         report.warnings = [text[:_REPORTED_ERROR_CHARS] for text in notes[:_REPORTED_ERRORS]]
+        if drops_changes and not absent:
+            with suppress(TimeTierError):  # `timetier consumers` has the same figures
+                report.dropped_changes = await drive(lost_owners(store.view), store.carrier)
         for failure in failures:
             report.add_error(failure)
         if not absent:  # it needs all links

@@ -15,6 +15,7 @@ learn of a change at their next renewal, and the list is checked again when it i
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -24,10 +25,12 @@ import msgspec
 from ..catalog.table_changes import earliest_of, positions_in, read_changes
 from ..errors import InvalidRequest, OutcomeUnknown, Rejected, TooLarge, Unavailable, VersionConflict
 from ..keys import bucket_of, item_key, table_bytes, timeline_key
-from ..messages import DELETE, PUT
-from ..scripting.effects import Script, Sleep
+from ..messages import DELETE, KEPT_CHANGES, PUT, ConsumedTables, Pong
+from ..scripting.effects import Script, Sleep, side_by_side
 from ..scripting.health.outages import Outages
+from ..scripting.replicas import Query, ask_each
 from ..scripting.view import View
+from ..support.majority import is_majority
 from ..timelines.partitions import set_of
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import read_items
@@ -61,9 +64,29 @@ class GroupState(NamedTuple):
 
 def list_groups(view: View) -> Script[list[tuple[str, str]]]:
     """Return the table and the name of each group, sorted. Some may have no membership, after an interruption."""
+    _, ids = yield from _read_list(view)
+    return sorted((table, name) for table, _, name in (one.decode().partition("/") for one in ids))
+
+
+def _read_list(view: View) -> Script[tuple[int, list[bytes]]]:
     span = TimelineSpan(list_timeline(view), b"", b"", oldest=True)
     page = yield from read_span(view, span, 2 * MAX_GROUPS, view.settings.timeout_s)
-    return sorted((table, name) for table, _, name in (item.id.decode().partition("/") for item in page.items))
+    return page.version, [item.id for item in page.items]
+
+
+def consumed_tables(version: int, ids: Iterable[bytes]) -> ConsumedTables:
+    """Return what storage nodes have to know of a version of the list, given the ids of its items."""
+    return ConsumedTables(version, sorted({one.partition(b"/")[0] for one in ids}))
+
+
+def _announce(view: View) -> Script[None]:
+    """Have a majority of each storage group keep the changes of the listed groups. See `storage/consumed_tables.py`."""
+    query = Query(consumed_tables(*(yield from _read_list(view))), Pong)
+    groups = [view.routing.storage_nodes(group) for group in range(view.routing.topology.storage_groups)]
+    for answers in (yield from side_by_side([ask_each(view, nodes, query) for nodes in groups])):
+        errors = [answer for answer in answers.values() if isinstance(answer, Unavailable)]
+        if not is_majority(len(answers) - len(errors), len(answers)):
+            raise errors[0]
 
 
 def remove_groups_of(view: View, table: str) -> Script[None]:
@@ -74,7 +97,11 @@ def remove_groups_of(view: View, table: str) -> Script[None]:
 
 
 def list_timeline(view: View) -> bytes:
-    return timeline_key(STATE_TABLE, b"groups", view.routing.topology.buckets)
+    return list_timeline_among(view.routing.topology.buckets)
+
+
+def list_timeline_among(buckets: int) -> bytes:
+    return timeline_key(STATE_TABLE, b"groups", buckets)
 
 
 def roster_timeline(table: bytes, group: str, buckets: int) -> bytes:
@@ -215,6 +242,8 @@ class Group:
                 "run it again, or `timetier consumers remove` the group"
             )
         positions, is_skipping = self.positions, membership.start == "now"
+        if KEPT_CHANGES.is_open(self._view.routing.topology.cluster_version):
+            yield from _announce(self._view)
         if not (yield from self.align_partitions(membership, version)):
             return
         if is_skipping:

@@ -6,9 +6,11 @@ no worker, and believes none. Unless the first waiting change of every owner was
 
 from __future__ import annotations
 
+from ..catalog.erasure_records import ErasedOwner, find_records
 from ..catalog.table_changes import earliest_of, read_changes
 from ..errors import TimeTierError, Unavailable
 from ..keys import decode_token, timestamp_floor
+from ..messages import TimelineChanges
 from ..scripting.bucket_ownership import despite_moves
 from ..scripting.effects import Script
 from ..scripting.replicas import NotServed
@@ -134,7 +136,7 @@ class _Measurement:
             places, problems = yield from self._positions.read(self._membership.generation, some)
             places = [place for place in places if place.position < versions[place.owner]]
             new = [place for place in places if place.owner not in self._behind]
-            for owner, _, position, _ in places:
+            for owner, _, position, *_ in places:
                 lag["versions"] += self._versions_between(self._behind.get(owner, position), versions[owner])
                 self._behind[owner] = versions[owner]
             lag["owners"] = len(self._behind)
@@ -152,32 +154,50 @@ class _Measurement:
         return 1
 
     def _date(self, places: list[Place]) -> Script[None]:
-        """Find out when the first change after each of these positions was written."""
-        while places and self._since_us > self._membership.created_us:
+        """Find out when the first change after each of these positions was written, and whether any is lost."""
+        while places:
             found, problems = yield from read_entries(self._view, places, only_times=True)
             self._lag["unknown"] = min(problems.values(), default=self._lag["unknown"])
             self._since_us = min([self._since_us, *(log.entries[0].written for log in found.values() if log.entries)])
-            for place in [asked for asked in places if asked.timeline in found and not found[asked.timeline].entries]:
-                if self._since_us > self._membership.created_us:
-                    yield from self._date_by_items(place)
+            gaps = [(place, log) for place in places if (log := found.get(place.timeline)) and not log.entries]
+            erased = yield from find_records(
+                self._view, self._lag["table"], [at.owner for at, log in gaps if log.is_lost]
+            )
+            for place, log in gaps:
+                record = erased.get(place.owner)
+                is_erased = isinstance(record, ErasedOwner) and record.version > place.position
+                yield from self._look_at_items(place, log, may_be_lost=log.is_lost and not is_erased)
             places = [place for place in places if place.timeline not in found and place.timeline not in problems]
 
-    def _date_by_items(self, place: Place) -> Script[None]:
-        """Do the same beyond the log: an item knows its version, and when that was written."""
+    def _look_at_items(self, place: Place, gap: TimelineChanges, *, may_be_lost: bool) -> Script[None]:
+        """Do the same where no entry is left: an item knows its version, and when that was written.
+
+        No change is lost if each of the missing versions still has an item.
+        """
+        if not may_be_lost and self._since_us <= self._membership.created_us:
+            return
+        first = max(place.position, self._base) + 1
+        wanted, versions = range(first, max(first, gap.version if may_be_lost else 0) + 1), set[int]()
+        self._lag["lost_owners"] += may_be_lost  # until the items show otherwise, which may take too long
         self._spend(_SPAN_COST)
-        for first, last in (yield from later_spans(self._view, place, self._behind[place.owner])):
-            span = TimelineSpan(place.timeline, timestamp_floor(first), b"", oldest=True)
+        for low, last in (yield from later_spans(self._view, place, self._behind[place.owner])):
+            span = TimelineSpan(place.timeline, timestamp_floor(low), b"", oldest=True)
             while True:
                 page = yield from read_span(self._view, span, _SPAN_COST, self._view.settings.timeout_s)
                 written = {item.version: item.written_us for item in page.items if item.version > place.position}
                 self._since_us = min([self._since_us, *written.values()])
-                if max(place.position, self._base) + 1 in written:
+                versions.update(version for version in written if version in wanted)
+                if len(versions) == len(wanted):
+                    self._lag["lost_owners"] -= may_be_lost
                     return
                 self._spend(_SPAN_COST)
                 if page.next is None or (page.items and page.items[-1].timestamp > last):
                     break
                 span = span.beyond(decode_token(page.next) + b"\x00")
-        self._lag["unknown"] = "the first change that waits for an owner has left the log, and no item has its time"
+        if first not in versions:
+            self._lag["unknown"] = (
+                "the first change that waits for an owner is no longer kept, and no item has its time"
+            )
 
     def _spend(self, cost: int) -> None:
         self._budget -= cost

@@ -1,11 +1,13 @@
 """Reads what owners have got after their positions. *Pure* (scripts, see `effects.py`).
 
-A chosen entry is final, so one replica that has it is enough. Where no log reaches back to a position, the items take
-its place: each knows the version that wrote it, in every tier. `sweeps.py` hands out the deletions.
+A chosen entry is final, so one replica that has it is enough. Replicas also keep the entries that have left the log
+(`replica/state/kept_changes.py`). Where none has the next one, the items take the place of those that are missing: each
+knows the version that wrote it, in every tier. `sweeps.py` hands out the deletions.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from itertools import count, repeat
@@ -28,9 +30,11 @@ from ..keys import (
     timestamp_floor,
 )
 from ..messages import (
+    KEPT_CHANGES,
     PUT,
     QUARANTINED,
     STALE,
+    WIPE,
     AskEntries,
     AskLaterRows,
     FoundEntries,
@@ -44,6 +48,7 @@ from ..scripting.bucket_ownership import shared_timeout_s
 from ..scripting.effects import Script, side_by_side
 from ..scripting.replicas import Query, ask_any, outcome_of
 from ..scripting.view import View
+from ..support.majority import is_majority
 from ..timelines.heads import length_of
 from ..timelines.packed_items import Item
 from ..transport.changes import Change, changes_of
@@ -103,7 +108,7 @@ def read_portions(
         # After a crash no replica may know that the next entry was chosen. A strong read finds out.
         queries = ReadQueries(list(problems), [_NO_ITEMS] * len(problems), [1] * len(problems))
         yield from read_pages(view, queries, shared_timeout_s(view), own=True)
-    portions += [unreadable(owner, at, problems[key]) for owner, key, at, _ in places if key in problems]
+    portions += [unreadable(owner, at, problems[key]) for owner, key, at, *_ in places if key in problems]
     return portions, beyond
 
 
@@ -115,10 +120,17 @@ def _beyond(place: Place, log: TimelineChanges, asked: Wanted) -> OwnerBeyondLog
     return OwnerBeyondLog(place, summary.through, sweep, must_clear=bool(sweep and sweep.cleared))
 
 
-def _knowledge(log: TimelineChanges) -> tuple[bool, int, int]:
-    """Rank the answers of replicas: by entries, and else by what they know of deletions."""
+def _knowledge(log: TimelineChanges) -> tuple[bool, bool, int, int, int, bool]:
+    """Rank the answers of replicas: by entries, by how soon these resume, and by what they know of deletions."""
     summary = DeletionSummary.decode(log.deletions)
-    return log.outcome != STALE, -summary.unknown, summary.through
+    return (
+        log.outcome != STALE,
+        log.resumes,
+        -log.version * log.resumes,
+        -summary.unknown,
+        summary.through,
+        not log.is_lost,
+    )
 
 
 def bytes_of(portion: OwnerChanges) -> int:
@@ -134,29 +146,35 @@ def read_entries(
 ) -> Script[tuple[dict[bytes, TimelineChanges], dict[bytes, str]]]:
     """Return by timeline its next entries, or none if no log has them any more; and why the others can't be read.
 
-    A timeline is in neither if the answer had no room for it. The options are those of `AskEntries`.
+    A timeline is in neither if the answer had no room for it. The options are those of `AskEntries`. A place
+    with `since_us` gets kept entries too, and no gap that only a minority has seen.
     """
     found: dict[bytes, TimelineChanges] = {}
     problems: dict[bytes, str] = {}
     is_suspect = cache(view.is_suspect)
     orders = {place: sorted(view.routing.storage_order(place.timeline), key=is_suspect) for place in places}
-    left = list(places)
-    for attempt in range(view.routing.topology.storage_replicas):
+    left, replicas = list(places), view.routing.topology.storage_replicas
+    has_kept = KEPT_CHANGES.is_open(view.routing.topology.cluster_version)
+    gaps, silences = Counter[bytes](), dict[bytes, str]()
+    for attempt in range(replicas):
         asked: dict[str, list[Place]] = {}
         for place in left:
             asked.setdefault(orders[place][attempt], []).append(place)
         if not asked:
             break
-        queries = {node: Query(_query(its, only_times, with_deletions), FoundEntries) for node, its in asked.items()}
+        options = only_times, with_deletions, has_kept
+        queries = {node: Query(_query(its, *options), FoundEntries) for node, its in asked.items()}
         answers = yield from side_by_side([outcome_of(query(view, node)) for node, query in queries.items()])
         left = []
         for (node, its), answer in zip(asked.items(), answers, strict=True):
             if isinstance(answer, Unavailable):
                 problems.update((place.timeline, answer.message) for place in its)
+                silences.update((place.timeline, answer.message) for place in its if has_kept and place.since_us)
                 left += its
                 continue
             for place, log in zip(its, answer.timelines, strict=False):
                 if log.entries or log.puts or log.outcome == STALE:
+                    gaps[place.timeline] += log.outcome == STALE
                     earlier = found.get(place.timeline)
                     found[place.timeline] = log if earlier is None else max(log, earlier, key=_knowledge)
                 if not (log.entries or log.puts):
@@ -166,12 +184,18 @@ def read_entries(
             for place in its[len(answer.timelines) :]:  # a replica that was not asked may have a longer log
                 found.pop(place.timeline, None)
                 problems.pop(place.timeline, None)
+    for timeline, why in silences.items():  # one replica may have lost or dropped what the silent one keeps
+        if timeline in found and found[timeline].outcome == STALE and not is_majority(gaps[timeline], replicas):
+            del found[timeline]
+            problems[timeline] = why
     return found, {timeline: problem for timeline, problem in problems.items() if timeline not in found}
 
 
-def _query(places: Sequence[Place], only_times: bool, with_deletions: bool) -> AskEntries:
+def _query(places: Sequence[Place], only_times: bool, with_deletions: bool, has_kept: bool) -> AskEntries:
     positions = pack_i64([place.position for place in places])
-    return AskEntries([place.timeline for place in places], positions, only_times, not only_times, with_deletions)
+    since_us = max([place.since_us for place in places]) if has_kept else 0  # those of one group hardly differ
+    timelines = [place.timeline for place in places]
+    return AskEntries(timelines, positions, only_times, not only_times, with_deletions, since_us)
 
 
 def _horizons(view: View, found: Sequence[TimelineChanges]) -> Script[dict[int, int | str]]:
@@ -213,6 +237,8 @@ def _from_log(place: Place, found: TimelineChanges, horizon: int) -> OwnerChange
             changes += map(tuple.__new__, repeat(Change), zip(*columns, repeat(True), repeat(None), strict=False))
             version += len(changes)
     for entry in entries:
+        if WIPE in entry.kinds and any(change.kind == "put" for change in changes):
+            break  # it may be an erasure: a portion that ends before one is replaced (`erased_owners.py`)
         changes += changes_of(owner, entry, horizon)
         version, size = entry.version, size + sum(map(length_of, entry.values))
         if len(changes) >= PORTION_CHANGES or size >= PORTION_BYTES:
@@ -252,7 +278,7 @@ def read_beyond_logs(view: View, owners: Sequence[OwnerBeyondLog]) -> Script[lis
 
 
 def _from_items(owner: OwnerBeyondLog, version: int, newest: Sequence[Item], has_more: bool) -> OwnerChanges:
-    name, _, position, done_us = owner.place
+    name, _, position, done_us, _ = owner.place
     later = sorted((item for item in reversed(newest) if position < item.version <= version), key=attrgetter("version"))
     is_long = has_more or sum([length_of(item.value) for item in later]) > PORTION_BYTES
     changes, sweep = [] if is_long else as_changes(name, later), owner.sweep.encode() if owner.sweep else b""

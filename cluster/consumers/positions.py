@@ -73,20 +73,25 @@ class OtherGeneration(Exception):
 
 
 class Place(NamedTuple):
-    """An `owner`, its `timeline`, and the `position` of a group in it. `done_us`: see `Standing`."""
+    """An `owner`, its `timeline`, and the `position` of a group in it. `done_us`, `since_us`: see `Standing`."""
 
     owner: bytes
     timeline: bytes
     position: int
     done_us: int = 0
+    since_us: int = 0
 
 
 class Standing(NamedTuple):
-    """Where an owner stands. `done_us`: when its position was written, 0 if it has none."""
+    """Where an owner stands. `done_us`: when its position was written, 0 if it has none.
+
+    `since_us`: when its partition's record was, and so since when the group exists by the clocks that date changes.
+    """
 
     position: int
     done_us: int
     pending: PendingEntry | None
+    since_us: int = 0
 
 
 class PartitionState(NamedTuple):
@@ -129,7 +134,7 @@ class Positions:
         partitions = {owner: partition_of(timeline) for owner, timeline in timelines.items()}
         standings, _, errors = yield from self._read(generation, partitions, with_pending=False)
         places = [
-            Place(owner, timelines[owner], standing.position, standing.done_us) for owner, standing in standings.items()
+            Place(owner, timelines[owner], its.position, its.done_us, its.since_us) for owner, its in standings.items()
         ]
         return places, {owner: errors[its].message for owner, its in partitions.items() if its in errors}
 
@@ -144,7 +149,8 @@ class Positions:
         queries = ReadQueries([self.timelines[partition] for partition in asked], keys)
         found = yield from read_items(self._view, queries, self._timeout_s, own=True)
         errors = {asked[index]: error for index, error in found.errors.items()}
-        pairs = zip(involved, found.items[-len(involved) :], strict=True)
+        pairs = list(zip(involved, found.items[-len(involved) :], strict=True))
+        since_us = {partition: item.written_us for partition, item in pairs if item}
         records = {
             partition: item and _decode_record(item.value) for partition, item in pairs if partition not in errors
         }
@@ -161,7 +167,9 @@ class Positions:
         for (owner, partition), at, pending in zip(partitions.items(), found.items, entries, strict=False):
             if partition in records:
                 position, done_us = (int.from_bytes(at.value), at.written_us) if at else (0, 0)
-                standings[owner] = Standing(position, done_us, pending and _decode_pending(pending.value))
+                standings[owner] = Standing(
+                    position, done_us, pending and _decode_pending(pending.value), since_us.get(partition, 0)
+                )
         return (
             standings,
             {partition: PartitionState(record, earliest[partition]) for partition, record in records.items()},
@@ -294,7 +302,7 @@ class Positions:
         position, pending = max(standing.position, progress.done), standing.pending
         wanted = max(progress.wanted, pending.wanted if pending else 0)
         if wanted <= position:
-            return Standing(position, standing.done_us, None)
+            return standing._replace(position=position, pending=None)
         now_us, is_further = int(self._view.wall_s() * 1e6), position > standing.position
         part, sweep = (b"", b"") if pending is None or is_further else (pending.part, pending.sweep)
         if progress.sweep and progress.done == position and progress.sweep != sweep:
@@ -306,7 +314,9 @@ class Positions:
             pending = PendingEntry(progress.owner, wanted, progress.failures, now_us, part=part, sweep=sweep)
         if (held_s := progress.held_s) is not None:
             pending = msgspec.structs.replace(pending, taken_us=now_us - int(held_s * 1e6) if held_s else 0)
-        return Standing(position, standing.done_us, msgspec.structs.replace(pending, wanted=wanted, ticket=ticket))
+        return standing._replace(
+            position=position, pending=msgspec.structs.replace(pending, wanted=wanted, ticket=ticket)
+        )
 
     def replace(self, states: dict[int, PartitionState], record: PartitionRecord | None) -> Script[bool]:
         """Give partitions another record, or none. Return False if one has changed since its state was read.

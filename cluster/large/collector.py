@@ -6,7 +6,8 @@ rule anew in each pass, in this order:
 
 1. *The head can't arrive any more:* its commit is over, or fenced (`upload.py`).
 2. *It can't reappear:* no lowering of the horizon will uncover it (`fence_lowering`).
-3. *It is absent:* a strong read finds its item without it, for whatever reason, and no `pop` has left a note.
+3. *It is absent:* a strong read finds its item without it, for whatever reason, no `pop` has left a note, and no
+   consumer group waits for its change.
 
 A backup is of one instant, so it has the parts of its heads. A manifest says where a head was put, never that it is
 absent: a backup of 0.8 has its manifests from a later instant than its heads. Readers, watches and datasets hold
@@ -18,7 +19,7 @@ never whether it is safe. Any number of collectors may run at once, and each may
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -36,6 +37,7 @@ from ..keys import (
     main_timeline,
     parts_table,
     system_timeline,
+    table_in,
     timestamp_floor,
 )
 from ..messages import DELETE, PUT
@@ -43,7 +45,7 @@ from ..placement.bucket_set import BucketSet
 from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
 from ..timelines.fences import NO_ITEM_KEY, new_fence_id
-from ..timelines.heads import MANIFEST_TIMESTAMP, head_of
+from ..timelines.heads import MANIFEST_TIMESTAMP, Head, head_of
 from ..timelines.packed_items import Item
 from ..transport.single_calls import read_stored, write_one
 from ..transport.spans import TimelineSpan, read_span
@@ -57,6 +59,8 @@ _POLL_S = 0.1
 _FIRST_PART = timestamp_floor(MANIFEST_TIMESTAMP + 1)
 
 _ValueName = tuple[bytes, int]  # the upload, and the first part
+WaitingHeads = Callable[[bytes, int], Script[dict[Head, int]]]
+"""Returns the heads that consumer groups wait for, with their times, given a timeline and the time of its replicas."""
 
 
 class _Unfinished(NamedTuple):
@@ -73,20 +77,29 @@ class Collector:
     `deleted_parts`: their number. `damage`: the first error of a timeline that was skipped, as it can't be read.
     """
 
-    def __init__(self, view: View, timeout_s: float, abandoned_s: float = ABANDONED_S, popped_s: float = 0.0) -> None:
+    def __init__(
+        self,
+        view: View,
+        timeout_s: float,
+        abandoned_s: float = ABANDONED_S,
+        popped_s: float = 0.0,
+        waiting: WaitingHeads | None = None,
+    ) -> None:
         self.deleted_parts = 0
         self.damage: Corrupt | None = None
         self._view = view
         self._timeout_s = timeout_s
         self._abandoned_s = abandoned_s
         self._popped_s = popped_s
-        self._first_pop_us = MAX_TIMESTAMP  # of those whose values are kept
+        self._waiting = waiting
+        self._consumed: dict[bytes, int] = {}  # the tables with consumer groups, and their replicas' last time
+        self._first_kept_us = MAX_TIMESTAMP  # of the pops and changes whose values are kept
         self._unfinished: list[_Unfinished] = []
 
     @property
     def complete_before_us(self) -> int:
         """Nothing that was left alone belongs to a value that was deleted before this time."""
-        return min([self._first_pop_us, *(one.item.written_us for one in self._unfinished)])
+        return min([self._first_kept_us, *(one.item.written_us for one in self._unfinished)])
 
     def collect(self, table: bytes, *, is_dropped: bool = False, only: BucketSet | None = None) -> Script[None]:
         """Delete the parts that a table no longer needs. What was deleted stays deleted.
@@ -106,8 +119,11 @@ class Collector:
             for one in listing.found:
                 if not one.may_hold_rows:
                     continue
+                now_us = one.now_us or int(self._view.wall_s() * 1e6)
+                if one.is_consumed:
+                    self._consumed[table] = now_us
                 try:
-                    yield from self._collect_timeline(one.timeline, one.now_us or int(self._view.wall_s() * 1e6))
+                    yield from self._collect_timeline(one.timeline, now_us)
                 except Corrupt as error:
                     self.damage = self.damage or error
                 except TimeTierError as error:
@@ -239,6 +255,11 @@ class Collector:
             settled.append((yield from self._settle(timeline, manifest)))
         in_use = yield from self._in_use(main, settled)
         in_use |= yield from self._popped(timeline, sorted(_values_of(settled) - in_use))
+        if self._waiting and (now_us := self._consumed.get(table_in(main))) and (gone := _values_of(settled) - in_use):
+            for head, written_us in (yield from self._waiting(main, now_us)).items():
+                if (head.upload, head.first) in gone:
+                    in_use.add((head.upload, head.first))
+                    self._first_kept_us = min(self._first_kept_us, written_us)
         garbage = []
         for manifest in settled:
             kept, dead = list[UploadedValue](), list[int]()
@@ -278,7 +299,7 @@ class Collector:
             for value, note in zip(some, found.items, strict=True):
                 if note is not None:
                     popped.add(value)
-                    self._first_pop_us = min(self._first_pop_us, note.written_us)
+                    self._first_kept_us = min(self._first_kept_us, note.written_us)
         return popped
 
     def _delete(self, timeline: bytes, rest: Manifest, numbers: Sequence[int]) -> Script[None]:

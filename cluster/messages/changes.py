@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Annotated, ClassVar
+
+from ..gates import Gate
 from ..keys import MIN_TIMESTAMP
-from .base import Message, Part
+from .base import KEPT_CHANGES, Message, Part
 
 NOT_WATCHED = -1  # in place of a version: the timeline is no longer watched
 
@@ -53,6 +56,9 @@ class TimelineChanges(Part):
     among the watched ones. `horizon`: items below it have expired, and maybe more; the entries still have them. None:
     it may be changing. `puts`: in the place of `entries`, see `AskEntries`. `deletions`: with STALE, an encoded
     `DeletionSummary` of all that the replica has after the version that was asked for.
+
+    With STALE, for a group (`AskEntries.since_us`): `resumes`: it has the entries after `version`, and `deletions` ends
+    there. `is_lost`: some of those that it lacks were written since the group began.
     """
 
     timeline: bytes
@@ -62,6 +68,8 @@ class TimelineChanges(Part):
     horizon: int | None = MIN_TIMESTAMP
     puts: SinglePuts | None = None
     deletions: bytes = b""
+    resumes: Annotated[bool, KEPT_CHANGES] = False
+    is_lost: Annotated[bool, KEPT_CHANGES] = False
 
 
 class WatchedChanges(Message):
@@ -79,7 +87,8 @@ class AskEntries(Message):
     """Request for the chosen entries of `timelines` after their `versions` (int64), without waiting for any.
 
     `only_times`: the first entry of each is enough, without its items. `in_columns`: the caller knows `puts`.
-    `with_deletions`: it wants `deletions`.
+    `with_deletions`: it wants `deletions`. `since_us`: unless 0, the caller is a consumer group that has existed since
+    then, and also gets the entries that were kept since.
     """
 
     timelines: list[bytes]
@@ -87,6 +96,16 @@ class AskEntries(Message):
     only_times: bool = False
     in_columns: bool = False
     with_deletions: bool = False
+    since_us: Annotated[int, KEPT_CHANGES] = 0
+
+
+class ConsumedTables(Message):
+    """The `tables` that have consumer groups, at a `version` of the list of groups. Response: `Pong`."""
+
+    gate: ClassVar[Gate] = KEPT_CHANGES
+
+    version: int
+    tables: list[bytes]
 
 
 class FoundEntries(Message):

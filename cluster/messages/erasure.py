@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from .base import Message
+from typing import Annotated
+
+from .base import KEPT_CHANGES, Message
 
 
 class Purge(Message):
@@ -10,9 +12,13 @@ class Purge(Message):
 
     The node responds at once and works in the background: repeat the request with the same random `ticket`, of 1 to 64
     bytes, until it is done. A node that has restarted, or has forgotten the ticket, begins anew.
+
+    `spares_changes_s`: changes of the last so many seconds still wait for their consumer groups, unless their owners
+    were erased.
     """
 
     ticket: bytes
+    spares_changes_s: Annotated[float, KEPT_CHANGES] = 0.0
 
 
 class Purged(Message):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from .base import Message
+from typing import Annotated
+
+from .base import KEPT_CHANGES, Message
 from .comparison import Position
 
 MAX_UNREAD = 100
@@ -14,6 +16,7 @@ IS_UNSURE = 4  # this replica can't determine the newest item, or whether there 
 # Only in a brief answer:
 HOLDS_ROWS = 8  # it has rows that were not wiped, in any tier; they may be deleted or expired
 IS_PURGING = 16  # this replica has yet to remove wiped rows, so it does not report whether there are others
+IS_CONSUMED: Annotated[int, KEPT_CHANGES] = 32  # it has the parts of a table with consumer groups
 
 
 class AskOwners(Message):

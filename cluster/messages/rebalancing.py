@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 from ..placement.rebalancing import Rebalancing
-from .base import Ballot, Life, Message, Part
+from .base import KEPT_CHANGES, Ballot, Life, Message, Part
+from .changes import ConsumedTables
 from .peers import Entries, Fetch, State, Value
 
 
@@ -39,6 +42,7 @@ class MovingList(Message):
 
     `next_cursor`: where to continue, b"" at the end. `life`: of the responding replica; `incarnations`: as in
     `Versions`. `absent`: buckets (uint32) in which this replica has accepted nothing, since it has never served them.
+    `consumed`: so that a new group keeps changes from the first entry that it copies.
     """
 
     timelines: list[bytes]
@@ -48,6 +52,7 @@ class MovingList(Message):
     life: Life
     incarnations: list[int]
     absent: bytes
+    consumed: Annotated[ConsumedTables | None, KEPT_CHANGES] = None
 
 
 class AskRows(Message):

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from dataclasses import asdict, dataclass
+from dataclasses import Field, asdict, dataclass, fields
+from itertools import zip_longest
 from typing import cast
 
 from ..status.sink_runs import SinkRunOptions
@@ -15,7 +16,7 @@ class SinkOptions:
 
     `by_event_time`: apply the cut-off to the items' timestamps alone. `table`: only this one. `take_over`: start even
     if another run is active, which is then fenced. `check_files`: compare all cold files with all links. `purge`:
-    erase deleted values now.
+    erase deleted values now. `keep_changes`: but for those that wait for consumer groups, unless their owner was erased.
     """
 
     before: int | str | None = None
@@ -24,6 +25,12 @@ class SinkOptions:
     take_over: bool = False
     check_files: bool = False
     purge: bool = False
+    keep_changes: bool = False
+
+    def __setstate__(self, state: list[object]) -> None:
+        """Unpickle it, also from a command of 0.9, which lacks the last field."""
+        for field, value in zip_longest(fields(self), state, fillvalue=False):
+            object.__setattr__(self, cast("Field[object]", field).name, value)
 
     def non_default(self) -> SinkRunOptions:
         """Return the options that differ from the defaults, as a JSON object."""
@@ -46,4 +53,6 @@ class SinkOptions:
             arguments.append("--check-files")
         if self.purge:
             arguments.append("--purge")
+        if self.keep_changes:
+            arguments.append("--keep-changes")
         return arguments

@@ -51,7 +51,7 @@ from ..blocks.rows import Rows
 from ..datasets.overlays import HiddenRows, OverlaySettings, read_overlays
 from ..errors import Corrupt, TimeTierError, TooLarge, Unavailable
 from ..keys import MIN_TIMESTAMP, is_parts_table, timestamp_floor
-from ..messages import DELETE, Purge, Purged
+from ..messages import DELETE, KEPT_CHANGES, Purge, Purged
 from ..node_names import group_of, in_tiers
 from ..placement.topology import TablePolicy
 from ..scripting.effects import Call, Script, Sleep, reason_of
@@ -118,7 +118,10 @@ class ColdErasure:
             self.begin(last.due_us if last.step in (BLOCKS, FILES) else now_us)
         yield from self.continue_round(hurry=False)
         last = self._round
-        due_us = last.began_us + int(self._within_us * _PERIOD_SHARE)
+        # Large values that wait for consumer groups date a round back so far that the next would be due at once.
+        due_us = max(
+            last.began_us + int(self._within_us * _PERIOD_SHARE), last.due_us + int(self._within_us * _WORK_SHARE)
+        )
         # A disk that stays away must not keep the others from being erased.
         if last.step in (REMOVAL, ENDED) and due_us <= now_us:
             self.begin(due_us)
@@ -508,7 +511,7 @@ def _purge_storage(run: SinkRun) -> Script[list[str]]:
     growth = view.routing.topology.growth
     nodes = [node for group in run.storage_groups for node in view.routing.storage_nodes(group)]
     left = list(run.absent.values())
-    message = Purge(view.random.randbytes(16))
+    ticket, has_kept = view.random.randbytes(16), KEPT_CHANGES.is_open(view.routing.topology.cluster_version)
     waiting, failures = dict.fromkeys(nodes, ""), dict.fromkeys(nodes, 0)
     recent: deque[list[str]] = deque(maxlen=_RECENT_STATES)
     changed_s, backoff = view.now(), Backoff(settings.back_off_s / 4, _LONGEST_POLL_S)
@@ -516,6 +519,7 @@ def _purge_storage(run: SinkRun) -> Script[list[str]]:
     while view.routing.topology.growth == growth and (growth is None or not growth.is_under_way):
         if not waiting:
             return left
+        message = Purge(ticket, run.spared_changes_s() if has_kept else 0.0)
         answers = yield [Call(node, message, settings.call_timeout_s) for node in waiting]
         unfinished, lacking = {}, {}
         for node, answer in zip(waiting, answers, strict=True):

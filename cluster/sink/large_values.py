@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 
-from ..blocks.erasure_rounds import POPPED_SHARE
+from ..blocks.erasure_rounds import CHANGES_SHARE, POPPED_SHARE
+from ..consumers.waiting import waiting_heads
 from ..errors import TimeTierError
 from ..keys import is_parts_table, main_table, parts_table
 from ..large.collector import ABANDONED_S, Collector
 from ..scripting.effects import Script
+from ..timelines.heads import Head
 from .run import SinkRun, TableSink
 from .storage_calls import tables_in_use
 
@@ -25,7 +27,12 @@ def collect_parts(run: SinkRun, erase_within_s: float, *, purge: bool) -> Script
     within_s = erase_within_s or math.inf
     patience_s = min(PURGE_PATIENCE_S if purge else ABANDONED_S, within_s * _PATIENCE_SHARE)
     popped_s = 0.0 if purge else min(run.settings.keys_for_s, within_s * POPPED_SHARE)
-    collector = Collector(run.view, run.settings.write_timeout_s, patience_s, popped_s)
+
+    def waiting(timeline: bytes, now_us: int) -> Script[dict[Head, int]]:
+        kept_s = min(within_s * CHANGES_SHARE, run.spared_changes_s() if purge else math.inf, now_us / 1e6)
+        return (yield from waiting_heads(run.view, timeline, now_us - int(kept_s * 1e6))) if kept_s else {}
+
+    collector = Collector(run.view, run.settings.write_timeout_s, patience_s, popped_s, waiting)
     try:
         # A replica that is behind may not know of a table's first large value. Other runs leave that to the next one.
         names = yield from _tables(run, of_majority=purge)

@@ -57,6 +57,8 @@ class SinkReport:
     erasure_overdue_s: float = 0.0  # by how much the age of `erased_before` exceeds `erase_within`
     erasure_waits_for: list[str] = field(default_factory=list)  # why the round of erasure has not ended
     purged: bool = False  # a purge has erased all such values, on storage nodes too
+    # By "table/group", for how many owners a consumer group has lost changes, after a purge that drops them.
+    dropped_changes: dict[str, int] = field(default_factory=dict)
     # By storage node, the damaged files that a purge has left out, since they are kept for the operator.
     kept_files: dict[str, list[str]] = field(default_factory=dict)
     block_sizes: dict[str, int] = field(default_factory=dict)  # number written, by upper bound of the size

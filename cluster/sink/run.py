@@ -160,6 +160,11 @@ class SinkRun:
         """Return microseconds since 1970."""
         return self.now_us + int((self.view.now() - self.began_s) * 1e6)
 
+    def spared_changes_s(self) -> float:
+        """Return up to which age a purge leaves the changes that wait for consumer groups."""
+        since_us = self.settings.purges_changes_us
+        return 0.0 if since_us is None else max(0.0, (self.time_us() - since_us) / 1e6)
+
     def confirmed(self, time_us: int) -> int:
         """Return a time, or the earlier one that a storage node expects."""
         return time_us if self.unconfirmed_us is None else min(time_us, self.unconfirmed_us)

@@ -39,6 +39,8 @@ class SinkSettings:
     as long.
     `used_buckets`: the only buckets that will ever have items, if that is known, as in a simulation.
     `keys_for_s`: the setting `storage.keys_for`, for the parts of large values that were popped.
+    `purges_changes_us`: a purge drops the changes that wait for consumer groups if they were written before this time;
+    None: all of them.
     `has_disk_caches`: a purge needs the cache nodes too. `expects_long_stops`: as a local store does, so that a clock
     which waits for its confirmation is no error. Nothing is deleted by such a clock in any case.
     """
@@ -65,6 +67,7 @@ class SinkSettings:
     merge_every_s: float = 7 * 86_400.0
     used_buckets: frozenset[int] | None = None
     keys_for_s: float = defaults.STORAGE_KEYS_FOR_S
+    purges_changes_us: int | None = None
     has_disk_caches: bool = False
     expects_long_stops: bool = False
 

@@ -30,6 +30,7 @@ class GroupLag(TypedDict):
     versions: int  # that wait, over all owners
     lag_s: float  # for how long the oldest of them has waited; only a lower bound if it is `unknown`
     is_exact: bool  # False if the counts are lower bounds
+    lost_owners: int  # that are behind, and for which some changes are no longer kept: they get gaps
     failing: int  # owners whose last work has failed
     failing_owners: list[FailingOwner]  # those with the most failures
     held_owners: list[HeldOwner]  # those held for longest
@@ -47,6 +48,7 @@ def unmeasured(table: str, group: str) -> GroupLag:
         versions=0,
         lag_s=0.0,
         is_exact=False,
+        lost_owners=0,
         failing=0,
         failing_owners=[],
         held_owners=[],

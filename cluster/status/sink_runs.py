@@ -12,6 +12,7 @@ class SinkRunOptions(TypedDict, total=False):
     take_over: bool
     check_files: bool
     purge: bool
+    keep_changes: bool
 
 
 class SinkFigures(TypedDict, total=False):
@@ -56,6 +57,7 @@ class SinkFigures(TypedDict, total=False):
     erasure_overdue_s: float
     erasure_waits_for: list[str]
     purged: bool
+    dropped_changes: dict[str, int]
     kept_files: dict[str, list[str]]
     block_sizes: dict[str, int]
     file_sizes: dict[str, int]

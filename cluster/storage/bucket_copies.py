@@ -20,6 +20,7 @@ from ..messages import (
     AskMoving,
     AskRows,
     Ballot,
+    ConsumedTables,
     CopiedEntries,
     CopyEntries,
     EngineRows,
@@ -202,6 +203,8 @@ class BucketCopy:
             chosen = unpack_i64(answer.chosen)
             if len(chosen) != len(answer.timelines) or any(o.index >= len(chosen) for o in answer.opens):
                 raise ProtocolError(f"{node} sent a MovingList whose columns don't fit")
+            if answer.consumed is not None:
+                self._step(partial(_learn, answer.consumed))
             found.chosen.update(zip(answer.timelines, chosen, strict=True))
             found.opens.update({answer.timelines[one.index]: (one.ballot, one.value) for one in answer.opens})
             if not answer.next_cursor:
@@ -262,6 +265,10 @@ class BucketCopy:
 
 def _number(replica: Replica) -> int:
     return replica.core.replica
+
+
+def _learn(consumed: ConsumedTables, replica: Replica) -> None:
+    replica.core.kept.learn(consumed)
 
 
 def _behind(timelines: list[bytes], chosen: list[int], node: str, replica: Replica) -> list[Fetch]:

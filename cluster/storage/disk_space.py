@@ -5,6 +5,7 @@ keeps a reserve for the work that frees space. Each step of that work stops whil
 
 | free share of the reserve | below it, the replica stops |
 |---|---|
+| 4 | keeping changes for consumer groups, and it drops those that it has |
 | 5/4 | copying lost data, so that other replicas on the same disk keep taking writes |
 | 1 (`full`) | taking new values of applications; RocksDB's own compactions, which don't look for room |
 | 3/4 | catching up with such values, for later deletions of their timelines; completing those in flight |
@@ -190,6 +191,17 @@ class DiskSpace:
         return (
             f"its disk is nearly full: {self.free_bytes >> 20:,} MiB are free, and below {self.reserve_bytes >> 20:,} "
             f"MiB (storage.disk_reserve_mb) it takes no more writes. {_WAY_OUT}"
+        )
+
+    @property
+    def warning_for_consumers(self) -> str:
+        """That changes will soon be dropped which wait for groups, as text for users; "" if there is room."""
+        if not self.is_scarce or self.full:
+            return ""
+        return (
+            f"its disk is filling up: {self.free_bytes >> 20:,} MiB are free, and below "
+            f"{(1 + _WARNING_RESERVES) * self.reserve_bytes >> 20:,} MiB it drops the changes that it keeps for "
+            "consumer groups. Let these catch up, or add disk space"
         )
 
     @property

@@ -7,8 +7,9 @@ A round erases all that was acknowledged before it began:
 2. The replica settles its own open entries, and deletes all hidden rows, whatever their age.
 3. A sweep (`compactions.py`) rewrites the files that had them.
 
-Only a round that was asked for erases the young items that are kept for the retries of a `pop`. Any other one has
-erased what was deleted before the oldest of them. No round touches the damaged files that are kept (`set_aside.py`).
+Only a round that was asked for erases the young items that are kept for the retries of a `pop`. The same holds for
+the changes that wait for consumer groups, as far as it was asked to. A round has erased what was deleted before the
+oldest that stays. No round touches the damaged files that are kept (`set_aside.py`).
 """
 
 from __future__ import annotations
@@ -100,7 +101,11 @@ class FilePurger:
         """Respond to a request, in any state of the node. Raises InvalidRequest, Unavailable."""
         if isinstance(message, AskCompactionTurn):
             return self._compactions.turns.answer(message)
-        purged = (self._files if isinstance(message, Purge) else self._rows).ask(message.ticket)
+        if isinstance(message, Purge):  # without any to spare, also those of a clock that was ahead go
+            spared_s = message.spares_changes_s or -self._within_s
+            purged = self._files.ask(message.ticket, self._wall_us() - int(spared_s * 1e6))
+        else:
+            purged = self._rows.ask(message.ticket)
         if not purged.done:
             purged.lacks_bytes = self._disk.lacks_bytes(to_compact=self._compactions.shortages > self._shortages)
         if isinstance(message, Purge) and purged.done:
@@ -167,7 +172,7 @@ class FilePurger:
         if self._life.keeps_old_engines:
             raise Unavailable("the removal of its database from before a loss of data, which fails: see its log")
         self._remove_healed_files(replica)
-        until_us = min(began_us, replica.purges.oldest_popped_us or began_us)
+        until_us = min(began_us, replica.purges.oldest_kept_us or began_us)
         await self._sweep(replica, until_us)
         self._node.counters.add("purges")
         self._due = began + self._every_s
@@ -220,7 +225,8 @@ class FilePurger:
         """Have the replica settle its open entries and delete its hidden rows. `rounds`: gets the progress."""
         replica = self._replica()
         step = self._steps.of(replica)
-        ticket = step(lambda r: r.begin_purge(keeps_popped=not (rounds is self._files and rounds.is_asked_for)))
+        keeps_popped = not (rounds is self._files and rounds.is_asked_for)
+        ticket = step(lambda r: r.begin_purge(keeps_popped=keeps_popped, drops_changes_us=rounds.drops_changes_us))
         while not step(lambda r: r.has_purged(ticket)):
             space = self._compactions.space
             rounds.waits_for = "free space on its disk" if self._disk.stops_maintenance else "the deletion of rows"
@@ -262,20 +268,25 @@ class TicketedRounds:
         """`work`: does one round. After any error it is called again."""
         self.waits_for = ""
         self._work = work
-        self._tickets: dict[bytes, int] = {}  # the round that each needs
+        self._tickets: dict[bytes, tuple[int, int]] = {}  # the round that each needs, and its `drops_changes_us`
         self._begun = self._done = 0
         self._wanted = asyncio.Event()
 
     @property
     def is_asked_for(self) -> bool:
         """Whether a ticket is not done yet."""
-        return any(needed > self._done for needed in self._tickets.values())
+        return any(needed > self._done for needed, _ in self._tickets.values())
 
-    def ask(self, ticket: bytes) -> Purged:
+    @property
+    def drops_changes_us(self) -> int:
+        """The time before which the tickets that are not done want no change to be kept for consumer groups."""
+        return max((time_us for needed, time_us in self._tickets.values() if needed > self._done), default=0)
+
+    def ask(self, ticket: bytes, drops_changes_us: int = 0) -> Purged:
         """Return whether a ticket is done. Raises InvalidRequest."""
         if not 1 <= len(ticket) <= MAX_TICKET_BYTES:
             raise InvalidRequest(f"the ticket has {len(ticket)} bytes: pass 1 to {MAX_TICKET_BYTES} random bytes")
-        needed = self._tickets[ticket] = self._tickets.pop(ticket, self._begun + 1)
+        needed, _ = self._tickets[ticket] = self._tickets.pop(ticket, (self._begun + 1, drops_changes_us))
         if len(self._tickets) > MAX_TICKETS:
             del self._tickets[next(iter(self._tickets))]
         if needed > self._begun:

@@ -26,15 +26,24 @@ T = TypeVar("T")
 def consumers(table: str | None, cluster: ClusterOptions) -> None:
     """List, retry, reset or remove consumer groups.
 
-    Alone, it lists each group's workers, waiting owners and versions, and longest wait; then the owners whose work has
-    failed most often, or is held too long.
+    Alone, it lists each group's workers, waiting owners and versions, longest wait, and the owners for which it has
+    lost changes; then the owners whose work has failed most often, or is held too long.
     """
     if click.get_current_context().invoked_subcommand is not None:
         return
     from ...cluster.consumers.lag import measure_groups
 
     groups = _run(cluster, lambda view: measure_groups(view, table))
-    headings = ["table", "group", "workers", "owners behind", "versions behind", "lag", "failing owners"]
+    headings = [
+        "table",
+        "group",
+        "workers",
+        "owners behind",
+        "versions behind",
+        "lag",
+        "failing owners",
+        "owners with lost changes",
+    ]
     lines = [table_of(headings, list(map(_row, groups)))] if groups else ["there is no consumer group"]
     for lag in groups:
         if lag["unknown"]:
@@ -51,7 +60,15 @@ def consumers(table: str | None, cluster: ClusterOptions) -> None:
 def _row(lag: GroupLag) -> list[str]:
     counts = [f"{count:,}{'' if lag['is_exact'] else '+'}" for count in (lag["owners"], lag["versions"])]
     waited = lag_text(lag, formatting.duration)
-    return [lag["table"], lag["group"], str(lag["workers"]), *counts, waited, f"{lag['failing']:,}"]
+    return [
+        lag["table"],
+        lag["group"],
+        str(lag["workers"]),
+        *counts,
+        waited,
+        f"{lag['failing']:,}",
+        f"{lag['lost_owners']:,}",
+    ]
 
 
 @consumers.command()

@@ -196,7 +196,7 @@ def _purge(namespace: str, result: _Result) -> None:
 
     try:
         with progress("purging, buckets") as advance:
-            run = run_async(follow_sink(namespace, SinkOptions(purge=True), advance))
+            run = run_async(follow_sink(namespace, SinkOptions(purge=True, keep_changes=True), advance))
     except TimeTierError as error:
         result.obstacles = [error.message]
         return

@@ -80,7 +80,8 @@ def sink(
 
     With --purge the exit status is 0 only if, in all tables, every value that was deleted, replaced or had expired
     before the run is gone from all files. That may rewrite the whole cold tier. Damaged files that a storage node
-    keeps after `timetier repair --accept-loss` are left out, and named.
+    keeps after `timetier repair --accept-loss` are left out, and named. Consumer groups with workers first catch up;
+    the others lose the changes that wait for them, which is reported.
     """
     if follow and (before is not None or by_event_time or table is not None or take_over or check_files or purge):
         raise click.UsageError("--follow starts no run, so it can't be combined with options for a new run")
@@ -210,8 +211,12 @@ def _erasure_lines(found: SinkResult) -> list[str]:
     if found.get("purged"):
         files = "no other file" if lines else "no file"
         lines.append(f"{files} of the cluster has a value that was deleted, replaced or had expired before this run")
+        if found.get("keep_changes"):
+            lines.append("  except in changes that wait for consumer groups")
     elif found.get("erased_before"):
         lines.append(f"cold files are erased up to {formatting.instant(int(found['erased_before'] * 1e6))}")
+    for group, owners in found.get("dropped_changes", {}).items():
+        lines.append(f"consumer group {group} has lost changes of {formatting.count(owners, 'owner')}, and gets gaps")
     by_group = found.get("erased_by_cold_group", {})
     if found.get("erasure_overdue_s") or found.get("errors"):  # else they differ by little
         ahead = {group: time_s for group, time_s in by_group.items() if time_s > found.get("erased_before", 0.0)}

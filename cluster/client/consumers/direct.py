@@ -91,7 +91,7 @@ class DirectGroup:
         wanted = {asked.owner: asked for asked in owners}
         places, problems = await self._run(self._group.positions.read(generation, list(wanted)))
         current = [unreadable(owner, 0, problem) for owner, problem in problems.items()]
-        current += [OwnerChanges(owner, at, at, []) for owner, _, at, _ in places if at >= wanted[owner].version]
+        current += [OwnerChanges(owner, at, at, []) for owner, _, at, *_ in places if at >= wanted[owner].version]
         behind = [place for place in places if place.position < wanted[place.owner].version]
         if behind:
             portions, beyond = await self._run(read_portions(self._store.view, behind, wanted))
@@ -143,7 +143,7 @@ class DirectGroup:
         return whole
 
     async def _with_whole_values(self, portion: OwnerChanges) -> OwnerChanges:
-        """Replace heads by their values. One whose parts are gone is left out: a later change has replaced its item."""
+        """Replace heads by their values. One whose parts are gone is left out: it no longer waits for the group."""
         place, changes = self._place(portion.owner, portion.position), []
         for change in portion.changes:
             if is_whole(change.id, change.value):

@@ -78,7 +78,7 @@ class CatchUp:
         whole = max(timeline.floor, timeline.cleared + 1) <= message.state_version <= timeline.chosen
         goes_on = bool(message.cursor) and whole
         version, cursor = (message.state_version, message.cursor) if goes_on else (timeline.chosen, b"")
-        receipts = None if goes_on else self._receipts.read(timeline, message)
+        receipts = None if goes_on else self._receipts.read_with_changes(timeline, message)
         if receipts is not None and receipts.more:
             self._receipts.send_alone(timeline, sender, receipts)
             return
@@ -228,6 +228,8 @@ class CatchUp:
         engine, key = self.core.engine, timeline.key
         stays = incoming.version <= timeline.chosen
         open_entry = incoming.version + 1 if stays else MAX_ENTRY
+        if key not in self.core.relearned:
+            self.core.kept.keep(timeline, min(timeline.chosen, incoming.version))
         old = [name for name in self._old_rows(timeline, incoming) if version_of(name) < open_entry]
         if not is_system(key):
             # In the same write: what these rows leave out is found only through links, also after a crash.

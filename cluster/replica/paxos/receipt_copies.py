@@ -3,12 +3,15 @@
 A busy timeline has far more receipts than memory holds, or than could be sent while its log tail is kept. So they come
 before the state, by version, from the first that the receiver lacks; the last of them come with the state's first
 piece. They are facts about chosen entries, so the receiver writes them at once, whether or not the state follows.
+
+The entries that wait for consumer groups (`state/kept_changes.py`) are such facts too, and travel in the same pieces.
 """
 
 from __future__ import annotations
 
 from ...messages import NO_BALLOT, NO_LIFE, CopiedReceipts, Fetch, State
 from ..state.core import Core
+from ..state.kept_changes import bytes_of
 from ..state.receipts import DELETED_ONE, decode_receipt, popped_key, receipt_key
 from ..state.rows import version_of
 from ..state.timeline import Timeline
@@ -50,6 +53,23 @@ class ReceiptCopies:
             size += len(row) + len(popped) + _ROW_OVERHEAD
         return found
 
+    def read_with_changes(self, timeline: Timeline, message: Fetch) -> CopiedReceipts:
+        """Do the same as `read`, and add the entries of the same versions if consumer groups may need them."""
+        found, kept, size = self.read(timeline, message), self._core.kept, 0
+        if not kept.covers(timeline.key):
+            return found
+        found.expiries = kept.expiries(timeline.key)
+        first = kept.first_since(timeline, found.after, 0)
+        for entry in kept.after(timeline, first.version - 1) if first else ():
+            if found.more and entry.version > found.rows[-1][0]:
+                break
+            if size >= self._core.settings.transfer_bytes:
+                found.rows, found.more = [row for row in found.rows if row[0] < entry.version], True
+                break
+            found.entries.append(entry)
+            size += bytes_of(entry)
+        return found
+
     def send_alone(self, timeline: Timeline, peer: int, receipts: CopiedReceipts) -> None:
         """Send receipts that are not the last ones."""
         if self._core.has_room(receipts.nbytes(), timeline.last_write_batch):
@@ -69,12 +89,15 @@ class ReceiptCopies:
         new = [] if has_gap else [(version, row, popped) for version, row, popped in receipts.rows if version > known]
         assert not new or receipts.after <= known, "A replica has all receipts up to its version"
         put_receipts(core, key, new)
-        if new:
-            core.receipts.copied[key], _, _ = new[-1]
+        entries = [] if has_gap else [entry for entry in receipts.entries if entry.version > known]
+        core.kept.take_copies(key, entries, receipts.expiries)
+        reached = max([version for version, _, _ in new[-1:]] + [entry.version for entry in entries[-1:]], default=0)
+        if reached:
+            core.receipts.copied[key] = reached
             core.note_copied(key, receipts.nbytes())
         is_last = not (has_gap or receipts.more)
         # Only one request is kept under way: the answer to a repeated one brings nothing new.
-        if not is_last and (new or now >= self._due.get(key, now)):
+        if not is_last and (reached or now >= self._due.get(key, now)):
             self._due[key] = now + core.settings.fetch_timeout_s
             first = 0 if timeline.mending else timeline.chosen + 1
             core.send(sender, Fetch(key, first, receipts_to=self.complete_to(timeline)))

@@ -8,6 +8,7 @@ from itertools import islice
 from ...errors import InvalidRequest, Unavailable
 from ...keys import bucket_of, split_item_key
 from ...messages import (
+    MISPLACED,
     OK,
     PUT,
     QUARANTINED,
@@ -29,6 +30,7 @@ from ..state.past_deletions import summary_to
 from ..state.row_kinds import ITEM, LOG, end_of
 from ..state.rows import ROW_HEAD_BYTES, VERSION_BYTES, decode_record, log_key, prefix_end, rows_prefix, version_of
 from .slices import Slices
+from .waiting_changes import summary_before, waiting_changes
 from .watchers import BYTES_PER_STEP, ENTRIES_PER_STEP, ENTRY_BYTES, LogStep, expired_since, horizon_of
 
 STEPS_PER_ANSWER = 16
@@ -69,9 +71,14 @@ def _add_slice(
                 changes = _single_puts(core, step, seek, key, version)
             changes = changes or step.read(key, version) or TimelineChanges(key, OK, version, [])
             changes = changes if message.only_times else _unless_wiped(core, changes, version)
+            if message.since_us and changes.outcome != MISPLACED and core.kept.covers(key):
+                changes = _with_kept(core, step, message, changes, version)
             if message.with_deletions and changes.outcome == STALE:
                 timeline = core.timeline(key)
-                changes.deletions = summary_to(core, timeline, timeline.chosen, after=version)
+                if changes.resumes:
+                    changes.deletions = summary_before(core, timeline, changes.version, version)
+                else:
+                    changes.deletions = summary_to(core, timeline, timeline.chosen, after=version)
                 step.entries += max(0, timeline.chosen - max(version, timeline.log_low)) // _RECORDS_AN_ENTRY
             found.append(changes)
         except Unavailable:
@@ -82,8 +89,21 @@ def _add_slice(
     return size, steps
 
 
+def _with_kept(
+    core: Core, step: LogStep, message: AskEntries, logged: TimelineChanges, version: int
+) -> TimelineChanges:
+    """Answer a group from the kept entries if the log can't. A record's time does not show that its entry is kept."""
+    timeline = core.read_only(logged.timeline)
+    if logged.outcome != STALE and not (message.only_times and place_in_log(core, timeline, version) < timeline.floor):
+        return logged
+    found = waiting_changes(core, step, logged.timeline, version, message.since_us)
+    if message.only_times:
+        found.entries = [WatchedEntry(entry.version, entry.written, b"", [], []) for entry in found.entries[:1]]
+    return found if logged.outcome == STALE or found.is_lost else logged
+
+
 def _unless_wiped(core: Core, found: TimelineChanges, version: int) -> TimelineChanges:
-    """Answer as if the rows that a wipe hides were deleted already: an erasure does not wait for that."""
+    """Answer as if the rows that a wipe hides were deleted already: only a group that has existed before gets them."""
     first_put = version + 1 if found.puts else next((entry.version for entry in found.entries if PUT in entry.kinds), 0)
     if first_put and first_put <= core.timeline(found.timeline).wiped:
         return TimelineChanges(found.timeline, STALE, first_put, [])

@@ -22,11 +22,22 @@ import numpy.typing as npt
 from ...blocks.link import Link
 from ...blocks.visible import visible_blocks
 from ...errors import InvalidRequest, Unavailable
-from ...keys import MAX_TIMESTAMP, bucket_of, bucket_prefix, buckets_of, split_item_key, split_timeline, timestamp_floor
+from ...keys import (
+    MAX_TIMESTAMP,
+    bucket_of,
+    bucket_prefix,
+    buckets_of,
+    is_parts_table,
+    main_table,
+    split_item_key,
+    split_timeline,
+    timestamp_floor,
+)
 from ...messages import (
     DELETE,
     HAS_MORE,
     HOLDS_ROWS,
+    IS_CONSUMED,
     IS_OPEN,
     IS_PURGING,
     IS_UNSURE,
@@ -285,6 +296,7 @@ class OwnerLists:
             last_write_us(core.engine, timeline, self._last_records.get(timeline.key)) if flags == HOLDS_ROWS else 0
         )
         flags |= IS_OPEN * (timeline.accepted != NO_BALLOT)
+        flags |= IS_CONSUMED * (is_parts_table(table) and core.kept.is_consumed(main_table(table)))
         return _Facts(flags, summary.horizon, _Count(rows=_SEEK_ROWS if written else 1), written)
 
     def _count(self, timeline: Timeline, horizon: int) -> _Count:

@@ -19,25 +19,22 @@ from collections.abc import Iterable, Set
 from ...errors import InvalidRequest, TooLarge, Unavailable
 from ...keys import bucket_of
 from ...messages import (
-    DELETE,
-    ERASE,
     MISPLACED,
     NOT_WATCHED,
     OK,
-    PUT,
     STALE,
-    WIPE,
     TimelineChanges,
     WatchChanges,
     WatchedChanges,
     WatchedEntry,
     unpack_i64,
 )
-from ...timelines.fences import NO_ITEM_KEY, is_expiry
+from ...timelines.fences import is_expiry
 from ..state.bucket_summaries import NO_SUMMARY
 from ..state.core import Core
 from ..state.jumps import place_in_log
-from ..state.rows import content_of, decode_record, keys_with_rows, log_key, row_key
+from ..state.kept_changes import entry_of, without_expired
+from ..state.rows import decode_record, keys_with_rows, log_key, row_key
 from ..state.sink_bounds import table_prefix_of
 from ..state.timeline import Timeline
 
@@ -328,20 +325,9 @@ def _read_entry(core: Core, key: bytes, number: int) -> WatchedEntry | None:
     if encoded is None:
         return None
     record = decode_record(encoded)
-    jumped_from = record.jump and record.jump[0]
-    if any(map(is_expiry, record.request_ids)):  # it changes nothing
-        return WatchedEntry(number, record.written, bytes((DELETE,)), [NO_ITEM_KEY], [b""], jumped_from)
     rows = core.engine.get_many([row_key(key, item, number) for item in keys_with_rows(record.kinds, record.keys)])
-    if None in rows:
-        return None
-    contents = iter([content_of(row) for row in rows if row is not None])
-    values = [b"" if kind in (WIPE, ERASE) else next(contents) for kind in record.kinds]
-    keys = record.keys
-    if floor := expired_since(core, key, number):
-        keys = [
-            NO_ITEM_KEY if kind == PUT and item < floor else item for kind, item in zip(record.kinds, keys, strict=True)
-        ]
-    return WatchedEntry(number, record.written, record.kinds, keys, values, jumped_from)
+    entry = entry_of(number, record, rows)
+    return without_expired(entry, floor) if entry and (floor := expired_since(core, key, number)) else entry
 
 
 def expired_since(core: Core, key: bytes, number: int) -> bytes:

@@ -10,6 +10,7 @@ from .expiry import Expiry
 from .held_tails import HeldTails
 from .held_versions import HeldVersions
 from .journal import Journal
+from .kept_changes import KeptChanges
 from .log_archive import LogArchive
 from .replica_state import ReplicaState
 from .sink_bounds import SinkBounds
@@ -27,6 +28,7 @@ class Core(ReplicaState):
         self.staging = Staging(self)  # first: the others may read rows
         self.tails = HeldTails(self)
         self.archive = LogArchive(self)
+        self.kept = KeptChanges(self)
         self.journal = Journal(self)
         self.trim_queue = TrimQueue(self, self.journal)
         self.held_versions = HeldVersions(self)

@@ -9,6 +9,9 @@ format: see docs/internals/changing-formats.md. One that is `OF_REPLICA` needs a
 from __future__ import annotations
 
 import enum
+from typing import Annotated
+
+from ...messages import KEPT_CHANGES
 
 
 class Trait(enum.Flag):
@@ -71,6 +74,8 @@ RECEIPT = _kind(b"K", Trait.OF_BUCKET | Trait.COPIED | Trait.HOLDS_ITEMS | Trait
 POPPED = _kind(b"P", Trait.OF_BUCKET | Trait.COPIED | Trait.HOLDS_ITEMS | Trait.OF_LOG, Damage.LOSES_RECEIPTS)
 # `A timeline entry`: records that were trimmed from the log up to that entry, see `log_archive.py`.
 ARCHIVE = _kind(b"A", Trait.OF_BUCKET | Trait.HOLDS_ITEMS | Trait.OF_LOG, Damage.NOTHING)
+# `E timeline entry`: entries up to that one which have left the log, for consumer groups, see `kept_changes.py`.
+KEPT: Annotated[bytes, KEPT_CHANGES] = _kind(b"E", Trait.OF_BUCKET | Trait.COPIED | Trait.HOLDS_ITEMS, Damage.NOTHING)
 # `M timeline`: its `TimelineMeta`, with the promise, and how far the log was known to be chosen.
 META = _kind(b"M", Trait.OF_BUCKET | Trait.COUNTED | Trait.OF_LOG, Damage.LOSES_NAMES)
 # `S area name`, `U prefix`: rows of a state that is arriving, or is not yet in its place, see `staging.py`.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from ...blocks.erasure_rounds import CHANGES_SHARE
 from ...config import defaults
 from ...config.budget import IDS_PER_TIMELINE
 
@@ -22,6 +23,7 @@ class ReplicaSettings:
       `upkeep/old_entries.py`.
     * `keys_for_s`, `max_keyed_versions`: how long receipts are kept (`receipts.py`), and how many for each timeline.
     * `popped_for_s`: how long a receipt keeps its popped item at most.
+    * `changes_for_s`: how long the entries of tables with consumer groups are kept (`kept_changes.py`).
     * `journal_bytes`: size of the journal of changes (`journal.py`); a replica that was away for longer compares all
       timelines.
     * `journal_keep_s`: how long the journal is kept while clients read it.
@@ -49,6 +51,7 @@ class ReplicaSettings:
     keys_for_s: float = defaults.STORAGE_KEYS_FOR_S
     max_keyed_versions: int = defaults.STORAGE_MAX_KEYED_VERSIONS
     popped_for_s: float = defaults.STORAGE_KEYS_FOR_S
+    changes_for_s: float = defaults.ERASE_WITHIN_S * CHANGES_SHARE
     max_queued_requests: int = defaults.STORAGE_MAX_QUEUED_REQUESTS
     max_queued_bytes: int = defaults.STORAGE_MAX_QUEUED_MB << 20
     accept_timeout_s: float = defaults.STORAGE_ACCEPT_TIMEOUT_MS / 1000

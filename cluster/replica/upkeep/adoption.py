@@ -9,7 +9,7 @@ learner that has not asked anybody yet, and the argument of `paxos/learning.py` 
 | open entries, offers, promises | dropped, or the peer's vote would count twice; they return as knowledge |
 | other rows of buckets | kept: they follow from chosen entries |
 | staged rows and their redirects | kept, as after a crash: together they hold chosen items |
-| facts | deleted, except how far the visits of all timelines have come |
+| facts | deleted, except how far the visits of all timelines have come, and which tables have groups |
 | accepted losses | deleted: a fence says what the peer has not voted on |
 | journal | deleted, and marked as cut; or a peer that lags would find nothing to fetch here |
 | queue of visits | moved before all lives of this folder: a purge ends at the last row of its own life |
@@ -32,6 +32,7 @@ from ..state.copy_record import CopyRecord
 from ..state.core import Core
 from ..state.engine import Engine
 from ..state.journal import JOURNAL_KEY, cut_journal
+from ..state.kept_changes import CONSUMED_KEY
 from ..state.replica_state import MAX_ENTRY
 from ..state.row_kinds import ACCEPTED_LOSS, FACT, JOURNAL, TRIM_QUEUE, end_of
 from ..state.rows import task_key
@@ -69,7 +70,7 @@ def adopt_rows(engine: CopiedEngine, record: CopyRecord, buckets: int, wall_us: 
     yield from _drop_votes(core)
     yield from _renumber_visits(engine)
     for name, _ in engine.scan_once(FACT, end_of(FACT)):
-        if name != SWEPT_KEY:
+        if name not in (SWEPT_KEY, CONSUMED_KEY):
             engine.delete(name)
     for name, _ in engine.scan_once(ACCEPTED_LOSS, end_of(ACCEPTED_LOSS)):
         engine.delete(name)

@@ -17,7 +17,7 @@ from ...keys import bucket_of, bucket_prefix, is_system
 from ...messages import NO_BALLOT, EngineRows
 from ...placement.bucket_set import BucketSet
 from ..state.engine import Engine
-from ..state.row_kinds import ITEM, META, POPPED, RECEIPT, Trait, having
+from ..state.row_kinds import ITEM, KEPT, META, POPPED, RECEIPT, Trait, having
 from ..state.rows import VERSION_BYTES, TimelineMeta, prefix_end
 
 META_ROWS_PER_SLICE = 250
@@ -85,7 +85,9 @@ def all_meta_rows(
             return
 
 
-def whole_timelines(engine: Engine, buckets: Sequence[int], cursor: bytes, *, has_receipts: bool) -> EngineRows:
+def whole_timelines(
+    engine: Engine, buckets: Sequence[int], cursor: bytes, *, has_receipts: bool, has_kept: bool = False
+) -> EngineRows:
     """Return all rows of some timelines, up to their meta rows. Large and system ones, and wiped ones, are left out."""
     meta_rows, following = meta_rows_from(engine, buckets, cursor, WHOLE_PER_ANSWER)
     metas = {key: TimelineMeta.decode(row) for key, row in meta_rows.items()}
@@ -96,7 +98,7 @@ def whole_timelines(engine: Engine, buckets: Sequence[int], cursor: bytes, *, ha
     }
     found = {key: _Found() for key in whole}
     for kind in _COPIED:
-        if has_receipts or kind not in (RECEIPT, POPPED):
+        if (has_receipts or kind not in (RECEIPT, POPPED)) and (has_kept or kind != KEPT):
             following = _gather(engine, kind, whole, found, following)
     answer = EngineRows([], [], following)
     for key, its in found.items():

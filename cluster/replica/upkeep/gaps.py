@@ -16,6 +16,7 @@ derive by itself. No life begins between the two.
 | accepted losses | each timeline there whose version has jumped counts as not yet mended |
 | facts | taken from their spare copy, except for those of journal and queue |
 | archive | none: nothing depends on its presence |
+| changes kept for consumers | none: they ask another replica |
 """
 
 from __future__ import annotations

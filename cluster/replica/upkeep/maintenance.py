@@ -9,7 +9,7 @@
 
 Evictions and clearings are *tasks*, recorded on disk when their entry is accepted (`C` rows), so a crash does not lose
 them. All are idempotent. Each deletes rows and raises the timeline's `floor` in the same write, so the log is never
-asked for a value that is gone.
+asked for a value that is gone. Consumer groups get it from `state/kept_changes.py`.
 
 A task that fails puts its timeline or bucket into quarantine, and its record stays on disk for the next start. So does
 the record of a link's task that had to skip a timeline.
@@ -307,7 +307,9 @@ class Maintenance:
     def _delete(self, timeline: Timeline, names: list[bytes]) -> None:
         if not names:
             return
-        timeline.floor = max(timeline.floor, *map(version_of, names))
+        floor = max(timeline.floor, *map(version_of, names))
+        self.core.kept.keep(timeline, floor)
+        timeline.floor = floor
         self.core.save_meta(timeline)  # first: a floor that is too high does no harm
         self.core.trim_queue.note(timeline.key)
         self.core.is_half_written = True  # an older row of an item must not outlast a newer one
@@ -457,6 +459,8 @@ class Maintenance:
         # with a gap, which looks like a shorter log.
         superseded = _SupersededRows(engine, key)
         records, first_kept = self._next_to_trim(timeline, first_kept, superseded)
+        floor = max(timeline.floor, first_kept - 1, superseded.floor)
+        self.core.kept.keep(timeline, floor)
         self.core.is_half_written = True
         self.core.archive.add(timeline, list(records.values()), first_kept - 1)
         timeline.deletions = with_records(
@@ -476,7 +480,7 @@ class Maintenance:
                 self.core.counters.add("entries_emptied")
         for name in superseded.names:
             engine.delete(name)
-        timeline.floor = max(timeline.floor, first_kept - 1, superseded.floor)
+        timeline.floor = floor
         return first_kept
 
     def _next_to_trim(

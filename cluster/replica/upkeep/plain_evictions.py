@@ -49,6 +49,7 @@ class PlainEvictions:
             try:
                 if newest := self._covered_version(old):
                     floor = max(old.timeline.floor, newest)
+                    core.kept.keep(old.timeline, floor)
                     plans.append((old, floor, self._records(old, floor, seek)))
                 else:
                     others.append(old)

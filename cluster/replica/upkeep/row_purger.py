@@ -17,6 +17,7 @@ from ..state.rows import log_entry, prefix_end
 from ..state.timeline import Timeline
 from .handover import Handover
 from .maintenance import Maintenance
+from .old_changes import OldChanges
 from .old_entries import OldEntries
 from .old_receipts import OldReceipts
 from .old_segments import OldSegments
@@ -27,7 +28,7 @@ SETTLE_AFTER_S = 1.0  # an entry that has been open for less time is probably st
 class RowPurger:
     """The purges of one life of a replica. Tickets up to `done` are served.
 
-    `oldest_popped_us`: the time of the oldest popped item that the last purge has kept, None for none.
+    `oldest_kept_us`: the time of the oldest popped item or waiting change that the last purge has kept, None for none.
     """
 
     def __init__(
@@ -40,7 +41,7 @@ class RowPurger:
         settle: Callable[[Timeline, float], None],
     ) -> None:
         self.done = 0
-        self.oldest_popped_us: int | None = None
+        self.oldest_kept_us: int | None = None
         self._core = core
         self._old_entries = old_entries
         self._old_receipts = old_receipts
@@ -49,11 +50,13 @@ class RowPurger:
         self._settle = settle
         self._asked = 0
         self._asked_for_popped = 0  # the last ticket that includes popped items of any age
+        self._drops_changes_us = 0  # the waiting changes from before this time go, for the tickets that are not served
         self._running: Iterator[bool] | None = None
         self._now = 0.0
 
-    def begin(self, *, keeps_popped: bool) -> int:
+    def begin(self, *, keeps_popped: bool, drops_changes_us: int) -> int:
         """Ask for a purge; return its ticket."""
+        self._drops_changes_us = max(drops_changes_us, self._drops_changes_us if self.done < self._asked else 0)
         self._asked += 1
         if not keeps_popped:
             self._asked_for_popped = self._asked
@@ -86,13 +89,15 @@ class RowPurger:
             yield from self._wait_for_visits()
         yield from self._finish_tasks()
         yield from OldSegments(self._core).sweep(is_purge=True)
-        self.oldest_popped_us = yield from self._old_receipts.erase_popped(any_age=self._asked_for_popped > self.done)
+        popped_us = yield from self._old_receipts.erase_popped(any_age=self._asked_for_popped > self.done)
         self._core.expiry.hurry()
         while self._core.expiry.is_hurried or handover.has_moved_rows:
             yield False
         staging, last = self._core.staging, self._core.staging.last
         while staging.has_any_up_to(last):  # later states are ahead of what was purged, or make it start over
             yield False
+        waiting_us = yield from OldChanges(self._core).sweep(self._drops_changes_us)  # last: all steps may keep some
+        self.oldest_kept_us = min(filter(None, (popped_us, waiting_us)), default=None)
         if handover.version == version and queue.unclean_states == states and not self._core.quarantine.has_timelines:
             self.done = ticket
 

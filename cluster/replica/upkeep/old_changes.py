@@ -1,0 +1,92 @@
+"""Removes kept entries (`state/kept_changes.py`), in sweeps (*pure*).
+
+An entry goes when it is older than `changes_for_s`, when its owner was erased, when its table has no group left, when
+the disk is nearly full, and in a purge that asks for it. No position of a group is consulted, so an abandoned group
+holds nothing for longer.
+
+The rows of a timeline lie in the order of their age, so a sweep reads one of each that stays. It needs no record on
+disk: each life begins with one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator
+
+from ...keys import bucket_of
+from ...messages import CLOCK_TOLERANCE_US
+from ..state.core import Core
+from ..state.engine import NAME, VALUE
+from ..state.kept_changes import decode_entries, encode_entries
+from ..state.row_kinds import KEPT, end_of
+from ..state.rows import VERSION_BYTES, prefix_end, version_of
+
+SWEEPS = 8  # within `changes_for_s`
+
+
+class OldChanges:
+    """The sweeps of one replica."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._running: Iterator[bool] | None = None
+        self._began_us = 0
+        self._reasons: object = None  # for which the last sweep has removed rows; others begin one at once
+
+    def run(self) -> bool:
+        """Run one slice. True if there is more to do at once."""
+        core, kept = self._core, self._core.kept
+        if self._running is None:
+            if not kept.has_rows:
+                return False
+            now_us, reasons = core.wall_us(), (kept.consumed, kept.lacks_room)
+            if reasons == self._reasons and abs(now_us - self._began_us) < core.settings.changes_for_s * 1e6 / SWEEPS:
+                return False
+            self._running, self._began_us, self._reasons = self.sweep(), now_us, reasons
+        if next(self._running, None) is None:
+            self._running = None
+        return self._running is not None
+
+    def sweep(self, purged_us: int = 0) -> Generator[bool, None, int | None]:
+        """Remove what is due, and what was written before `purged_us`. Return the oldest time that stays, if any."""
+        core, kept, at, oldest_us = self._core, self._core.kept, KEPT, None
+        timeline, erased = b"", 0
+        while kept.has_rows and (row := next(core.engine.scan_once(at, end_of(KEPT)), None)) is not None:
+            name, entries, at = row[NAME], decode_entries(row[VALUE]), row[NAME] + b"\x00"
+            if name[1:-VERSION_BYTES] != timeline:
+                timeline = name[1:-VERSION_BYTES]
+                erased = self._erased_at(timeline)
+            young = kept.young_times() if self._is_wanted(timeline) else range(0)
+            times = range(max(young.start, purged_us), young.stop)
+            # A gap would make the entries before it useless.
+            first = max(
+                (n + 1 for n, one in enumerate(entries) if one.written not in times or one.version < erased), default=0
+            )
+            if first == len(entries):
+                core.engine.delete(name)
+            elif first:
+                core.replace_row(name, encode_entries(entries[first:]))
+            if first < len(entries) and version_of(name):
+                written_us = min([entry.written for entry in entries[first:]])
+                oldest_us = min(written_us, oldest_us or written_us)
+                if written_us > times.start + 2 * CLOCK_TOLERANCE_US:  # else later ones may have earlier times
+                    at = prefix_end(KEPT + timeline)
+            yield True
+        if kept.has_rows and oldest_us is None:
+            kept.has_rows = next(core.engine.scan_once(KEPT, end_of(KEPT)), None) is not None
+        return oldest_us
+
+    def _is_wanted(self, timeline: bytes) -> bool:
+        kept = self._core.kept
+        is_unknown = kept.consumed is None or not kept.consumed.version
+        return not kept.lacks_room and (is_unknown or kept.covers(timeline))
+
+    def _erased_at(self, timeline: bytes) -> int:
+        """Return the version of a timeline's last erasure. After a restore, a record may name that of another write."""
+        core = self._core
+        try:
+            wiped = core.read_only(timeline).wiped if bucket_of(timeline) in core.owned else 0
+        except Exception as error:
+            core.isolate(timeline, error)
+            return 0
+        erased = core.kept.erased_at(timeline) if wiped else 0
+        return erased if erased <= wiped + 1 else 0
