@@ -17,7 +17,7 @@ from hashlib import sha256
 from ..carriers.base import Carrier
 from ..catalog.erasure_records import digest_of, erased_timeline
 from ..consumers.group_calls import Progress
-from ..consumers.groups import Group, list_groups
+from ..consumers.groups import Group, announce_groups, list_groups
 from ..consumers.positions import POSITION, OtherGeneration
 from ..consumers.work_keys import RESTORED
 from ..errors import VersionConflict
@@ -67,6 +67,8 @@ async def hold_groups(
 def release_groups(view: View, manifest: Manifest) -> Script[bool]:
     """Let the groups of `hold_groups` work. Return whether any was held."""
     was_held, mark = False, _mark(view, manifest.restore_name)
+    if manifest.saved_groups.groups:
+        yield from announce_groups(view)
     for saved in manifest.saved_groups.groups:
         was_held |= yield from _release(Group(view, saved.table, saved.name), mark)
     return was_held

@@ -183,7 +183,7 @@ def _check_units(topology: Topology, names: tuple[str, ...], before: int | str |
 
 
 async def _let_groups_catch_up(store: ClusterStore, now_us: int) -> int | None:
-    """Wait for the consumer groups that have workers. Return `purges_changes_us` for a run that then begins at `now_us`."""
+    """Wait for the groups that have workers. Return `purges_changes_us` for a run that then begins at `now_us`."""
     began_s = store.view.now()
     with suppress(TimeTierError):  # no group can work then, and erasure comes first
         if await drive(await_running_groups(store.view), store.carrier):

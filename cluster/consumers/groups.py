@@ -79,8 +79,10 @@ def consumed_tables(version: int, ids: Iterable[bytes]) -> ConsumedTables:
     return ConsumedTables(version, sorted({one.partition(b"/")[0] for one in ids}))
 
 
-def _announce(view: View) -> Script[None]:
+def announce_groups(view: View) -> Script[None]:
     """Have a majority of each storage group keep the changes of the listed groups. See `storage/consumed_tables.py`."""
+    if not KEPT_CHANGES.is_open(view.routing.topology.cluster_version):
+        return
     query = Query(consumed_tables(*(yield from _read_list(view))), Pong)
     groups = [view.routing.storage_nodes(group) for group in range(view.routing.topology.storage_groups)]
     for answers in (yield from side_by_side([ask_each(view, nodes, query) for nodes in groups])):
@@ -242,8 +244,7 @@ class Group:
                 "run it again, or `timetier consumers remove` the group"
             )
         positions, is_skipping = self.positions, membership.start == "now"
-        if KEPT_CHANGES.is_open(self._view.routing.topology.cluster_version):
-            yield from _announce(self._view)
+        yield from announce_groups(self._view)
         if not (yield from self.align_partitions(membership, version)):
             return
         if is_skipping:

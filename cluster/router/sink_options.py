@@ -16,7 +16,7 @@ class SinkOptions:
 
     `by_event_time`: apply the cut-off to the items' timestamps alone. `table`: only this one. `take_over`: start even
     if another run is active, which is then fenced. `check_files`: compare all cold files with all links. `purge`:
-    erase deleted values now. `keep_changes`: but for those that wait for consumer groups, unless their owner was erased.
+    erase deleted values now. `keep_changes`: but not those that wait for consumer groups, unless of erased owners.
     """
 
     before: int | str | None = None

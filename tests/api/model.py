@@ -53,7 +53,7 @@ Items = dict[Key, Row]
 
 @dataclass
 class Timeline:
-    """`states`: the items at each version, with expired ones; none of them ever changes.
+    """`states`: the items at each version, with expired ones; none of them ever changes. `days`: when each was written.
 
     `cold`: items that have sunk; `maybe_cold`: also those that a run may have missed, on a replica that lagged.
     The others are what a read may have to pass: `dead`: rows that single items have left behind; `unswept`: rows that
@@ -62,6 +62,7 @@ class Timeline:
     """
 
     states: dict[int, Items] = field(default_factory=lambda: {0: {}})
+    days: Mapping[int, int] = field(default_factory=dict)
     ahead: Mapping[Key, bool | None] = field(default_factory=dict)
     cold: frozenset[Key] = frozenset()
     maybe_cold: frozenset[Key] = frozenset()
@@ -209,6 +210,7 @@ class Model:
         timeline.ahead = {**timeline.ahead, **{key: self.is_ahead(table, key) for key in puts}}
         timeline.dead += len(puts.keys() & timeline.rows.keys()) + 2 * len(deleted)
         assert all(key[0] >= self.horizons[table] for key in puts), "a write is acknowledged, and can't be read"
+        timeline.days = {**timeline.days, version: self.day}
         timeline.unread += 1 + len(puts) + len(deleted)
         gone = deleted.union(span or ())
         if deleted or span is not None:

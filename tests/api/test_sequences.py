@@ -32,7 +32,9 @@ def test_a_span_beyond_all_items_harms_nothing(span: dict[str, Any], over_http: 
 
 @both_ways
 @pytest.mark.medium
-def test_a_consumer_gets_the_deletions_that_have_left_the_log(over_http: bool) -> None:
+@pytest.mark.parametrize("days", [3, 4])
+def test_a_consumer_gets_the_deletions_that_have_left_the_log(over_http: bool, days: int) -> None:
+    """For three days as they were made, with the replaced values; then as gaps."""
     with checked(over_http=over_http) as api:
         for owner in "abcd":
             api.put_run("plain", owner, NOW_US, 1, 30)
@@ -40,8 +42,9 @@ def test_a_consumer_gets_the_deletions_that_have_left_the_log(over_http: bool) -
         api.delete("plain", "a", NOW_US + 3)
         api.delete_range("plain", "b", after=NOW_US + 3, before=NOW_US + 9)
         api.delete_timeline("plain", "c")
+        api.put("plain", "d", NOW_US, b"replaced")
         api.put_run("plain", "d", NOW_US, 1, 5)
-        api.pass_days(2)
+        api.pass_days(days)
         api.sink("plain")
         api.backup()
         api.consume("plain")

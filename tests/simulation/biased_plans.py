@@ -198,7 +198,9 @@ def consumers(seed: int) -> Plan:
     planners: list[Planner] = [sinks, moves, losses, all_with_a_wrong_clock, transfers, erasures, retention]
     plan = planners[seed % len(planners)](seed)
     keep_s = stream(seed, "journals").choice([0.3, 1.0, plan.shape.log_keep_s])
-    return replace(plan, shape=replace(plan.shape, has_consumers=True, follows=False, log_keep_s=keep_s))
+    changes_s, stay_away = stream(seed, "changes").choice([(0.05, False), (1.0, False), (0.0, False), (0.0, True)])
+    shape = replace(plan.shape, has_consumers=True, follows=False, log_keep_s=keep_s)
+    return replace(plan, shape=replace(shape, changes_for_s=changes_s, workers_stay_away=stay_away))
 
 
 def held_keys(seed: int) -> Plan:

@@ -27,6 +27,7 @@ from timetier.cluster.replica.state.rows import log_key
 from timetier.cluster.scaling.placement_log import resumed
 from timetier.cluster.storage import context, life_cycle
 
+from .checks.consumer_copies import KEPT_TOO_LONG, still_kept
 from .checks.expiry import EXPIRED_WRITE
 from .checks.independence import check_independence, check_sinks_go_on
 from .checks.objects import ONE_OWNER
@@ -60,6 +61,7 @@ SETTLE_S = 60.0
 AUDIT_S = 60.0
 HEAL_S = 25.0
 CATCH_UP_S = 30.0  # until watchers have caught up after the last fault
+KEPT_S = 20.0  # until the changes have gone that were kept for a second; clocks differ by up to ten
 NEWS_S = 0.5  # until all nodes know a new topology
 LAST_SINKS = 6
 COMPARE_DAYS = 7  # the schedule on which the sink compares an object store with the links
@@ -364,6 +366,10 @@ class _Run:
         self.workload.lag.end()
         life = world.new_life("auditor", stream(self.plan.seed, "after consumers"))
         world.loop.run(world.loop.spawn(life, consumers.settle(life)).done, AUDIT_S)
+        if self.plan.shape.changes_for_s and not world.loop.run(
+            lambda: self._given_up() or not still_kept(world), KEPT_S
+        ):
+            self.report(KEPT_TOO_LONG, f"{still_kept(world)} keeps some {KEPT_S:g} s after the last write")
 
     def _check_flat(self) -> None:
         """Check that old log entries go by themselves; where they don't get old, that a purge deletes hidden rows."""

@@ -52,8 +52,8 @@ class Mirror:
         return [change.kind for change in self.told[owner]]
 
 
-async def stay_away(cluster, days=0):
-    """Let so much time pass that the replicas cut their logs."""
+async def stay_away(cluster, days=4):
+    """Let so much time pass that the replicas cut their logs, and keep no changes."""
     for _ in range(2):
         cluster.passed_us += DAY_US // 24 + days * DAY_US // 2
         await asyncio.sleep(15)

@@ -107,7 +107,7 @@ def test_a_group_that_is_away_for_a_weekend_gets_every_change(tmp_path, meanwhil
             "sunk": [b"1"],
         }
 
-    play(tmp_path, main, buckets=4)
+    play(tmp_path, main, buckets=128 if meanwhile is moved else 2)
 
 
 def test_a_replica_that_has_taken_a_whole_state_has_the_changes_that_it_has_skipped(tmp_path):
@@ -117,7 +117,8 @@ def test_a_replica_that_has_taken_a_whole_state_has_the_changes_that_it_has_skip
         await cluster.stop_nodes(first)
         values = [b"%d" % number * 200_000 for number in range(9)]  # more than one piece
         await put_each(cluster, "a", *values)
-        await pass_time(cluster)
+        cluster.passed_us += DAY_US // 10
+        await asyncio.sleep(3)
         await cluster.start(first)
         await pass_time(cluster)
         for name in others:
@@ -216,8 +217,8 @@ def test_an_erased_owners_changes_are_not_handed_out_although_they_are_still_kep
     async def main(cluster):
         await drain(cluster)
         await put_each(cluster, "ann", b"1", b"2")
+        await pass_time(cluster)
         await cluster.store.erase_owner("ann")
-        await asyncio.sleep(1)
         assert kept(cluster) and await drain(cluster) == {"ann": ["clear"]}
 
     play(tmp_path, main)

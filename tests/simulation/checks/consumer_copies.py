@@ -1,20 +1,47 @@
 """A copy that a consumer group keeps by applying its changes: it loses what was deleted, and nothing else.
 
+Also which changes have to come one by one, and that those which replicas keep for the group go in time.
+
 A worker that was replaced may apply old changes late. So the check compares sets, not the order of their arrival.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from timetier.cluster.consumers.positions import RECORD
 from timetier.cluster.consumers.sweeps import Sweep
 from timetier.cluster.keys import item_key, split_item_key
+from timetier.cluster.replica.state.row_kinds import KEPT, end_of
 
 from ...helpers.support.copies import is_removed_by
 from .truth import History
 
+if TYPE_CHECKING:
+    from ..world import World
+
+ALL_CHANGES = "a group gets every change that has waited for it"
+KEPT_TOO_LONG = "a change is kept no longer than erasure allows"
+PURGES = "purges begun"
 DELETIONS_ARRIVE = "a consumer's copy loses what was deleted, and nothing else"
+
+
+def first_waiting(world: World, history: History, partition: History) -> int:
+    """Return the version of an owner from which on all changes surely wait. `partition`: that with its position."""
+    faults = {fault.kind for fault in world.plan.faults if fault.at_s <= world.loop.now}
+    may_have_ended = world.plan.shape.changes_for_s or world.counters[PURGES] or faults & {"full disk", "set clock"}
+    record = partition.items(partition.version).get(item_key(RECORD))
+    if may_have_ended or world.plan.shape.has_bad_blocks or history.jump_to or record is None:
+        return history.version + 1
+    since_us = partition.entries[record.version].written
+    return 1 + max((version for version, entry in history.entries.items() if entry.written < since_us), default=0)
+
+
+def still_kept(world: World) -> str:
+    """Return a replica that keeps changes, "" if there is none."""
+    names = [name for name, node in world.nodes.items() if node.tier == "storage"]
+    return next((name for name in names if (one := world.replica(name)) and one[1].peek_range(KEPT, end_of(KEPT))), "")
 
 
 class ConsumerCopy:

@@ -94,6 +94,22 @@ BUGS = [
         Edit("DeletionSummary.add", "kinds.count(PUT) == len(kinds)", "True"),
     ),
     _bug(
+        "a replaced value is dropped with the log",
+        "entries are kept before the floor rises",
+        Edit("KeptChanges.keep", "floor > timeline.floor and", "floor > timeline.floor + 1 and"),
+    ),
+    _bug(
+        "a whole state comes without the changes that it skips",
+        "a replica gets the sender's entries before its state",
+        Edit("KeptChanges.take_copies", "iter(entries)", "iter(())"),
+        schedule="test_a_replica_that_has_taken_a_whole_state_has_the_changes_that_it_has_skipped",
+    ),
+    _bug(
+        "a kept value outlasts erasure",
+        "kept entries go by their age",
+        Edit("OldChanges.sweep", "max(young.start, purged_us)", "purged_us"),
+    ),
+    _bug(
         "a backlog comes in the order of time",
         "beyond the log, items come in the order of their versions",
         Edit("Backlog._collect_keys", "deque(sorted(keys))", "deque(keys)"),

@@ -22,10 +22,11 @@ from timetier.cluster.errors import OutcomeUnknown, Unavailable
 from timetier.cluster.keys import item_key, split_item_key, timeline_key
 from timetier.cluster.messages import PUT
 from timetier.cluster.replica.queries import later_changes
+from timetier.cluster.replica.state import kept_changes
 from timetier.cluster.timelines.partitions import partition_of
 from timetier.cluster.transport.write_requests import WriteRequest
 
-from ..checks.consumer_copies import DELETIONS_ARRIVE, ConsumerCopy
+from ..checks.consumer_copies import ALL_CHANGES, DELETIONS_ARRIVE, ConsumerCopy, first_waiting
 from ..checks.truth import History
 from ..checks.version_cache import EFFECTS, OF_CONSUMERS
 from ..environment.loop import Life
@@ -52,6 +53,7 @@ def tighten_consumers(patch: pytest.MonkeyPatch) -> None:
         return portion._replace(changes=_Logged(portion.changes))
 
     patch.setattr(portions, "_from_log", from_log)
+    patch.setattr(kept_changes, "ROW_ENTRIES", 2)
     patch.setattr(sweeps, "PORTION_GAPS", 2)
     patch.setattr(table_changes, "PAGE_TIMELINES", 2)
     patch.setattr(group_calls, "LONGEST_RETRY_S", 1.0)
@@ -98,6 +100,10 @@ class SimConsumers:
             world, random, life = self._world, self._random, self._lives.get(number)
             if self._is_calm:
                 return
+            if world.plan.shape.workers_stay_away and self.changes:
+                if life is not None:
+                    world.end_life(self._lives.pop(number))
+                return
             if life is not None and life.paused:
                 world.loop.resume(life)
             elif life is None:
@@ -138,6 +144,7 @@ class SimConsumers:
                 self._world.report(STAYS_DONE, f"{owner} has the positions {stored}, after {self._saved[owner]}")
             if kept := self._copies[owner].kept(self._history(owner), stored[-1]):
                 self._world.report(DELETIONS_ARRIVE, f"{owner}: {kept}")
+            self._check_all_changes(owner, owner, [], stored[-1])
         entries = self._world.checks.truth.of(EFFECTS).entries.values()
         effects = Counter(key for entry in entries for key in entry.keys or ())
         if twice := [key for key, count in effects.items() if count > 1 and not self._world.plan.shape.keys_for_s]:
@@ -249,6 +256,7 @@ class SimConsumers:
         got = [] if is_sweep else [(change.version, _told(change)) for change in portion.changes]
         if any((owner, *one) not in self._handled for one in got[: work._delivery.start]):
             world.report(IN_ORDER, f"{what}: it begins within a version, after changes that are not done")
+        self._check_all_changes(what, owner, got, version)
         written = self._written(history, position, version)
         is_logged = isinstance(portion.changes, _Logged) or any(told[0] != PUT for _, told in got)
         existing = {(row.version, split_item_key(key)) for key, row in history.items(history.version).items()}
@@ -263,6 +271,15 @@ class SimConsumers:
         missing = [one for one in skipped + needed if one not in got and not self._may_have_expired(owner, one[1])]
         if missing or got != [one for one in written if one in got]:
             world.report(IN_ORDER, f"{what}: it lacks {missing}, and has {got}")
+
+    def _check_all_changes(self, what: str, owner: str, got: list[tuple[int, Told]], last: int) -> None:
+        """Check that each change that has waited, up to a version, is done or among those that a worker has `got`."""
+        history = self._history(owner)
+        after = max(self._done[owner], first_waiting(self._world, history, self._partition(owner)) - 1)
+        waiting = self._written(history, after, last)
+        self._world.counters["waiting changes that have come"] += len(waiting)
+        if lacking := [one for one in waiting if one not in got and not self._may_have_expired(owner, one[1])]:
+            self._world.report(ALL_CHANGES, f"{what}: it lacks {lacking}")
 
     def _written(self, history: History, after: int, last: int) -> list[tuple[int, Told]]:
         versions = sorted(at for at in history.entries if after < at <= last)

@@ -42,6 +42,7 @@ from timetier.cluster.sink.plan import CutOffs, chosen_cut_offs
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.sink.turns import Cadence
 
+from ..checks.consumer_copies import PURGES
 from ..checks.datasets import Shown
 from ..checks.large_values import OWNER
 from ..plan import BASE_US, BUCKETS, TABLE, stream
@@ -110,6 +111,7 @@ class Jobs:
     async def _sink(self, store: Any, name: str, random: Any, purge: bool, days_on: int, stall_s: float) -> None:
         world = self._world
         now_us = world.wall_us(name) + days_on * 86_400_000_000
+        world.counters[PURGES] += purge
         within_s = 0.0 if days_on else ERASE_WITHIN_S
         policy = world.topology.tables[TABLE]
         if days_on:  # retention rightly objects to such a clock
