@@ -7,7 +7,7 @@ Read `service.py` first, which dispatches the messages, then `steps.py` (one bat
 - When a flush begins, and in which thread: `shared_flush.py`, `flusher.py`.
 - Reads of a slow disk, in threads: `prefetch/`.
 - Background work: `anti_entropy.py` with `catch_up.py`, `bucket_placement.py` with `bucket_copies.py`, `file_purger.py`
-  with `compactions.py`, `peer_horizons.py`.
+  with `compactions.py`, `peer_horizons.py`, `consumed_tables.py`.
 - The return of a replica that has lost its data: `rejoin/`. What voting replicas do for it: `file_donor.py`, and
   afterwards `copy_check.py`.
 - Finding, cutting out and healing damage: `damage/`. The files that were cut out: `set_aside.py`.

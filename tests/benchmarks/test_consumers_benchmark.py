@@ -13,3 +13,8 @@ def test_rates_delays_and_a_return_are_measured() -> None:
     assert rows == {"backlog", "single", "now", "slow", "quiet", "writer", "million"}
     rates = [value for name, value in figures.items() if name.endswith("changes a second")]
     assert len(rates) >= 10 and min(rates) > 0 < figures["million: s to find 100 changes"]
+
+
+def test_the_costs_of_kept_changes_are_measured() -> None:
+    ratios = quick_report("kept_changes")["ratios"]
+    assert len(ratios) == 4 and all(ratio > 0 for ratio in ratios.values())

@@ -80,7 +80,9 @@ async def moved(cluster):
     await cluster.add_group()
 
 
-@pytest.mark.parametrize("meanwhile", [sunk, restarted, rejoined, moved])
+@pytest.mark.parametrize(
+    "meanwhile", [sunk, *(pytest.param(one, marks=pytest.mark.full) for one in (restarted, rejoined, moved))]
+)
 def test_a_group_that_is_away_for_a_weekend_gets_every_change(tmp_path, meanwhile):
     async def main(cluster):
         table = cluster.table
@@ -114,13 +116,15 @@ def test_a_replica_that_has_taken_a_whole_state_has_the_changes_that_it_has_skip
     async def main(cluster):
         await drain(cluster)
         first, *others = cluster.names
+        await cluster.quiesce()
         await cluster.stop_nodes(first)
         values = [b"%d" % number * 200_000 for number in range(9)]  # more than one piece
         await put_each(cluster, "a", *values)
         cluster.passed_us += DAY_US // 10
         await asyncio.sleep(3)
         await cluster.start(first)
-        await pass_time(cluster)
+        await asyncio.sleep(8)
+        assert cluster.storage[first].counters.totals["states_installed"]
         for name in others:
             cluster.storage[name]._life.replica.core.engine.delete_range(KEPT, end_of(KEPT))
         assert await drain(cluster) == {"a": values}
@@ -171,6 +175,7 @@ def test_a_kept_value_goes_only_to_groups_that_existed_at_its_change(tmp_path):
     play(tmp_path, main)
 
 
+@pytest.mark.full
 def test_changes_of_an_abandoned_group_go_in_time_for_erasure_and_are_counted(tmp_path):
     async def main(cluster):
         for owner in ("replaced", "appended"):
@@ -194,6 +199,7 @@ def test_changes_of_an_abandoned_group_go_in_time_for_erasure_and_are_counted(tm
     play(tmp_path, main)
 
 
+@pytest.mark.full
 def test_the_purge_of_an_erasure_drops_only_its_owners_changes_and_a_plain_one_all(tmp_path):
     async def main(cluster):
         await drain(cluster)
@@ -283,6 +289,7 @@ def test_a_disk_that_fills_up_raises_an_alarm_and_then_drops_the_changes(tmp_pat
     play(tmp_path, main, replicas=1)
 
 
+@pytest.mark.full
 def test_groups_of_the_previous_release_get_kept_changes_once_the_upgrade_is_finished(tmp_path):
     async def main(cluster):
         version, sent = cluster.topology.cluster_version, []

@@ -86,6 +86,19 @@ class Load:
                     work.retry()
 
 
+def check_kept_changes(store: Any) -> None:
+    """Check that the group, which is from before the upgrade, gets values that have left the log."""
+    table, states = store.table(TABLE), [b"%d" % number for number in range(3)]
+    for state in states:
+        table.append("shortened", state, keep_last=1)
+    time.sleep(1)  # the replicas delete the rows
+    got = []
+    for work in table.consume("billing", drain=True, timeout_s=60):
+        got += [change.value for change in work.changes if change.kind == "put"]
+        work.done()
+    assert got == states, got
+
+
 def check() -> None:
     """Do the rest of the work, and print the number of orders. The upgrade has to be finished."""
     with timetier.connect() as store:
@@ -97,6 +110,7 @@ def check() -> None:
         for owner in [f"orders-{way}" for way in WAYS]:
             numbers = sorted(int(item.value) for item in table.iterate(owner))
             assert numbers == list(range(store.table("charges").count(owner))), (owner, numbers)
+        check_kept_changes(store)
         order(store, "direct", len(numbers))
         try:
             table.append("orders-direct", b"other content", idempotency_key=f"order {len(numbers)}")
