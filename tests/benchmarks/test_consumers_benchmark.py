@@ -15,6 +15,7 @@ def test_rates_delays_and_a_return_are_measured() -> None:
     assert len(rates) >= 10 and min(rates) > 0 < figures["million: s to find 100 changes"]
 
 
+@pytest.mark.soak
 def test_the_costs_of_kept_changes_are_measured() -> None:
     ratios = quick_report("kept_changes")["ratios"]
     assert len(ratios) == 4 and all(ratio > 0 for ratio in ratios.values())

@@ -366,9 +366,11 @@ class _Run:
         self.workload.lag.end()
         life = world.new_life("auditor", stream(self.plan.seed, "after consumers"))
         world.loop.run(world.loop.spawn(life, consumers.settle(life)).done, AUDIT_S)
-        if self.plan.shape.changes_for_s and not world.loop.run(
-            lambda: self._given_up() or not still_kept(world), KEPT_S
-        ):
+        if self.plan.shape.changes_for_s:
+            for _ in range(int(KEPT_S / NEWS_S)):
+                if self._given_up() or not still_kept(world):
+                    return
+                world.loop.run(self._given_up, NEWS_S)
             self.report(KEPT_TOO_LONG, f"{still_kept(world)} keeps some {KEPT_S:g} s after the last write")
 
     def _check_flat(self) -> None:

@@ -303,6 +303,7 @@ def test_after_a_long_absence_every_item_that_exists_comes_once_by_version_also_
     local.sink(before=start + 703 * DAY_US, by_event_time=True)
     spans = store._store.group_calls("t", "g").later_spans
     eventually(lambda: len(store.run(spans(b"long", 1, 1))) >= 4)  # until they are evicted, the late rows make one span
+    local.advance_clock("4d")  # no change is kept for so long
 
     read, read_span = Counter[bytes](), type(store._store).read_span
 

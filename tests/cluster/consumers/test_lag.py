@@ -108,10 +108,13 @@ def test_beyond_the_log_the_lag_is_that_of_the_items_or_unknown() -> None:
         (lag,) = run_script(store, measure_groups)
         assert 3_599 < lag["lag_s"] < 7_200 and not lag["unknown"]
         table.delete("a", first.timestamp, id=first.id)
+        (lag,) = run_script(store, measure_groups)
+        assert 3_599 < lag["lag_s"] < 7_200 and not lag["unknown"] and not lag["lost_owners"]
+        store.advance_clock("4d")
         deadline = time.monotonic() + 120
-        while not (lag := run_script(store, measure_groups)[0])["unknown"]:  # until the log is trimmed
+        while not (lag := run_script(store, measure_groups)[0])["unknown"]:  # until the item's row is gone
             assert lag["lag_s"] > 3_599 and time.monotonic() < deadline
-        assert lag_text(lag, str).startswith("unknown, at least ") and lag["owners"] == 1
+        assert lag_text(lag, str).startswith("unknown, at least ") and lag["owners"] == lag["lost_owners"] == 1
 
 
 def test_a_lag_that_stays_unknown_is_an_alarm(tmp_path: Path) -> None:
