@@ -20,7 +20,7 @@ import math
 from collections.abc import Awaitable, Callable
 
 from ..errors import InvalidRequest, TimeTierError, Unavailable
-from ..messages import AskCompactionTurn, Message, Purge, Purged, PurgeRows
+from ..messages import CLOCK_TOLERANCE_US, AskCompactionTurn, Message, Purge, Purged, PurgeRows
 from ..replica.paxos.member import VOTING
 from ..replica.replica import Replica
 from ..scripting.drive import drive
@@ -101,9 +101,9 @@ class FilePurger:
         """Respond to a request, in any state of the node. Raises InvalidRequest, Unavailable."""
         if isinstance(message, AskCompactionTurn):
             return self._compactions.turns.answer(message)
-        if isinstance(message, Purge):  # without any to spare, also those of a clock that was ahead go
-            spared_s = message.spares_changes_s or -self._within_s
-            purged = self._files.ask(message.ticket, self._wall_us() - int(spared_s * 1e6))
+        if isinstance(message, Purge):
+            spared_us = int(message.spares_changes_s * 1e6) or -CLOCK_TOLERANCE_US  # a peer's clock may be ahead
+            purged = self._files.ask(message.ticket, self._wall_us() - spared_us)
         else:
             purged = self._rows.ask(message.ticket)
         if not purged.done:

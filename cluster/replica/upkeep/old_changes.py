@@ -56,7 +56,9 @@ class OldChanges:
                 timeline = name[1:-VERSION_BYTES]
                 erased = self._erased_at(timeline)
             young = kept.young_times() if self._is_wanted(timeline) else range(0)
-            times = range(max(young.start, purged_us), young.stop)
+            # A purge can't tell how old an entry is that a wrong clock has dated ahead.
+            end_us = min(young.stop, core.wall_us() + CLOCK_TOLERANCE_US) if purged_us > young.start else young.stop
+            times = range(max(young.start, purged_us), end_us)
             # A gap would make the entries before it useless.
             first = max(
                 (n + 1 for n, one in enumerate(entries) if one.written not in times or one.version < erased), default=0
@@ -68,7 +70,8 @@ class OldChanges:
             if first < len(entries) and version_of(name):
                 written_us = min([entry.written for entry in entries[first:]])
                 oldest_us = min(written_us, oldest_us or written_us)
-                if written_us > times.start + 2 * CLOCK_TOLERANCE_US:  # else later ones may have earlier times
+                # Else later ones may have earlier times, or be dated ahead.
+                if written_us > times.start + 2 * CLOCK_TOLERANCE_US and end_us == young.stop:
                     at = prefix_end(KEPT + timeline)
             yield True
         if kept.has_rows and oldest_us is None:
