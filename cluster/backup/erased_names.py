@@ -18,7 +18,6 @@ from collections.abc import Mapping
 import msgspec
 
 from ..blocks.link import RECORDS_AT, Link, decode_link, encode_link
-from ..catalog.erasure_records import decode_record, record_id
 from ..keys import (
     is_parts_table,
     is_system,
@@ -31,6 +30,7 @@ from ..keys import (
 )
 from ..messages import PUT, TimelineState
 from ..replica.state.rows import VERSION_BYTES, decode_row, encode_row
+from ..timelines.erasures import decode_record, record_id
 from .format import SavedGroups, StoredState
 from .reader import read_group_rows
 from .target import Target

@@ -20,13 +20,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from ..catalog.erasure_records import decode_record, digest_in, digest_of, erased_timeline, read_all_records, record_id
+from ..catalog.erasure_records import erased_timeline, read_all_records
 from ..consumers.group_erasure import await_recalls, recall_work
 from ..errors import Corrupt, VersionConflict
 from ..keys import owner_text, timeline_key
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..support.formatting import count, first_of
+from ..timelines.erasures import decode_record, digest_in, digest_of, record_id
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import read_pages
 from ..transport.single_calls import read_version, write_one

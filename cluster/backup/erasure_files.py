@@ -19,8 +19,8 @@ from typing import NamedTuple
 import google_crc32c
 import msgspec
 
-from ..catalog.erasure_records import decode_record
 from ..errors import Corrupt, Unavailable
+from ..timelines.erasures import decode_record
 from .format import GroupRow, Manifest, decode_group_rows, encode_group_rows
 from .leases import cluster_tag
 from .target import BackupFile, ListedFile, Target

@@ -15,7 +15,7 @@ from contextlib import suppress
 from hashlib import sha256
 
 from ..carriers.base import Carrier
-from ..catalog.erasure_records import digest_of, erased_timeline
+from ..catalog.erasure_records import erased_timeline
 from ..consumers.group_calls import Progress
 from ..consumers.groups import Group, announce_groups, list_groups
 from ..consumers.positions import POSITION, OtherGeneration
@@ -26,6 +26,7 @@ from ..messages import PUT
 from ..scripting.drive import drive
 from ..scripting.effects import Script
 from ..scripting.view import View
+from ..timelines.erasures import digest_of
 from ..transport.single_calls import write_one
 from ..transport.write_requests import WriteRequest
 from .format import GroupRow, Manifest, SavedGroup, timelines_in

@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from ..catalog.erasure_records import record_id
 from ..errors import Corrupt
 from ..keys import main_table
+from ..timelines.erasures import record_id
 from .erasure_files import Origin, read_erased
 from .format import BackupPart, Manifest, PartTables, read_timelines
 from .target import Target

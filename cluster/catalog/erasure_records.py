@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from hashlib import blake2b
 
 import msgspec
 
@@ -24,6 +23,7 @@ from ..messages import PUT
 from ..scripting.bucket_ownership import shared_timeout_s
 from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
+from ..timelines.erasures import ErasedOwner, decode_record, record_key
 from ..timelines.internal import Internal
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import read_items, read_pages
@@ -37,30 +37,6 @@ THE_ROUTER = "the Router"  # among the places that lack them
 _PAGE_ITEMS = 1_000
 HAS_ALL_KEY = item_key(1)
 _MANY_OWNERS = 100
-
-
-class ErasedOwner(msgspec.Struct, array_like=True, omit_defaults=True):
-    """The `version` that has emptied a timeline, and the names of the `groups` that its table had then.
-
-    `earlier_of_all`: None if the owner was erased in all tables. After an erasure in chosen tables, it is the version
-    of this timeline's last erasure in all tables, or 0: this record has replaced that one's.
-    """
-
-    version: int
-    groups: list[str]
-    earlier_of_all: int | None = None
-
-    @property
-    def is_of_all_tables(self) -> bool:
-        return self.earlier_of_all is None
-
-    @property
-    def last_of_all(self) -> int:
-        """The version of the timeline's last erasure in all tables; 0 if there was none."""
-        return self.version if self.earlier_of_all is None else self.earlier_of_all
-
-
-decode_record = msgspec.msgpack.Decoder(ErasedOwner).decode
 
 
 def erased_timeline(view: View) -> bytes:
@@ -176,22 +152,3 @@ def describe_lacking(lacking: Mapping[str, str]) -> list[str]:
         "bring the owner back, if the cluster is lost"
         for place, why in lacking.items()
     ]
-
-
-def digest_of(owner: bytes) -> bytes:
-    """Return what stands for an owner in a record, and in the state of a group."""
-    return blake2b(owner, digest_size=16).digest()
-
-
-def record_id(table: str, owner: bytes) -> bytes:
-    """Return the id of the item that is a timeline's record."""
-    return b"%b/%b" % (table.encode(), digest_of(owner))
-
-
-def digest_in(record: bytes) -> bytes:
-    """Return the digest of the owner in a `record_id`."""
-    return record.partition(b"/")[2]
-
-
-def record_key(table: str, owner: bytes) -> bytes:
-    return item_key(0, record_id(table, owner))

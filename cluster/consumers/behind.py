@@ -21,9 +21,9 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Any, NamedTuple
 
-from ..catalog.erasure_records import digest_of
 from ..keys import timeline_key
 from ..support.backoff import doubled_s
+from ..timelines.erasures import digest_of
 from ..timelines.partitions import partition_of
 from .group_calls import Lease, Noted, OwnerChanges, Progress
 from .portions import PORTION_BYTES

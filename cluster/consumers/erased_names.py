@@ -11,12 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ..catalog.erasure_records import decode_record, erased_timeline, find_records, record_key
+from ..catalog.erasure_records import erased_timeline, find_records
 from ..catalog.table_changes import ChangesPage, read_changes
 from ..errors import TimeTierError
 from ..keys import timeline_key
 from ..scripting.effects import Script
 from ..scripting.view import View
+from ..timelines.erasures import decode_record, record_key
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import read_pages
 from ..transport.single_calls import read_stored, read_version

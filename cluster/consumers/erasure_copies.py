@@ -13,13 +13,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import groupby
 
-from ..catalog.erasure_records import HAS_ALL_KEY, copies_timeline, erased_timeline, record_key
+from ..catalog.erasure_records import HAS_ALL_KEY, copies_timeline, erased_timeline
 from ..catalog.timeline_listing import list_timelines
 from ..errors import TimeTierError, VersionConflict
 from ..keys import bucket_of, bucket_prefix, item_key, owner_in
 from ..messages import DELETE, PUT
 from ..scripting.effects import Script
 from ..scripting.view import View
+from ..timelines.erasures import record_key
 from ..transport.reads_and_writes import write
 from ..transport.single_calls import read_stored
 from ..transport.spans import TimelineSpan, read_span

@@ -12,10 +12,11 @@ from contextlib import suppress
 from itertools import count
 from typing import NamedTuple
 
-from ..catalog.erasure_records import ErasedOwner, record_erasure
+from ..catalog.erasure_records import record_erasure
 from ..errors import VersionConflict
 from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
+from ..timelines.erasures import ErasedOwner
 from .former_leases import read_leases, remove_leases
 from .groups import Group, list_groups
 from .positions import OtherGeneration

@@ -15,7 +15,6 @@ learn of a change at their next renewal, and the list is checked again when it i
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -31,6 +30,7 @@ from ..scripting.health.outages import Outages
 from ..scripting.replicas import Query, ask_each
 from ..scripting.view import View
 from ..support.majority import is_majority
+from ..timelines.internal import groups_timeline
 from ..timelines.partitions import set_of
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import read_items
@@ -74,16 +74,11 @@ def _read_list(view: View) -> Script[tuple[int, list[bytes]]]:
     return page.version, [item.id for item in page.items]
 
 
-def consumed_tables(version: int, ids: Iterable[bytes]) -> ConsumedTables:
-    """Return what storage nodes have to know of a version of the list, given the ids of its items."""
-    return ConsumedTables(version, sorted({one.partition(b"/")[0] for one in ids}))
-
-
 def announce_groups(view: View) -> Script[None]:
     """Have a majority of each storage group keep the changes of the listed groups. See `storage/consumed_tables.py`."""
     if not KEPT_CHANGES.is_open(view.routing.topology.cluster_version):
         return
-    query = Query(consumed_tables(*(yield from _read_list(view))), Pong)
+    query = Query(ConsumedTables.of(*(yield from _read_list(view))), Pong)
     groups = [view.routing.storage_nodes(group) for group in range(view.routing.topology.storage_groups)]
     for answers in (yield from side_by_side([ask_each(view, nodes, query) for nodes in groups])):
         errors = [answer for answer in answers.values() if isinstance(answer, Unavailable)]
@@ -99,11 +94,7 @@ def remove_groups_of(view: View, table: str) -> Script[None]:
 
 
 def list_timeline(view: View) -> bytes:
-    return list_timeline_among(view.routing.topology.buckets)
-
-
-def list_timeline_among(buckets: int) -> bytes:
-    return timeline_key(STATE_TABLE, b"groups", buckets)
+    return groups_timeline(view.routing.topology.buckets)
 
 
 def roster_timeline(table: bytes, group: str, buckets: int) -> bytes:

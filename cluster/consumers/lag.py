@@ -6,7 +6,7 @@ no worker, and believes none. Unless the first waiting change of every owner was
 
 from __future__ import annotations
 
-from ..catalog.erasure_records import ErasedOwner, find_records
+from ..catalog.erasure_records import find_records
 from ..catalog.table_changes import earliest_of, read_changes
 from ..errors import TimeTierError, Unavailable
 from ..keys import decode_token, timestamp_floor
@@ -16,6 +16,7 @@ from ..scripting.effects import Script
 from ..scripting.replicas import NotServed
 from ..scripting.view import View
 from ..status.consumers import GroupLag, unmeasured
+from ..timelines.erasures import ErasedOwner
 from ..timelines.version_bases import VersionBases
 from ..transport.spans import TimelineSpan, read_span
 from .group_calls import MOST_AT_ONCE, Noted

@@ -16,8 +16,8 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from ..catalog.erasure_records import digest_of
 from ..errors import TooLarge
+from ..timelines.erasures import digest_of
 from ..timelines.partitions import numbers_in, set_of
 from .group_calls import MOST_AT_ONCE, Heartbeat, Lease, Load, Renewal, Start
 

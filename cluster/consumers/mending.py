@@ -18,13 +18,14 @@ from collections.abc import Callable, Set
 from contextlib import suppress
 from itertools import count
 
-from ..catalog.erasure_records import decode_record, erased_timeline, record_id
+from ..catalog.erasure_records import erased_timeline
 from ..catalog.timeline_listing import list_timelines
 from ..errors import Unavailable, VersionConflict
 from ..keys import bucket_prefix, decode_token, item_key, owner_in, split_timeline
 from ..messages import DELETE
 from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
+from ..timelines.erasures import decode_record, record_id
 from ..timelines.packed_items import Item
 from ..transport.single_calls import read_stored, write_one
 from ..transport.spans import TimelineSpan, read_span

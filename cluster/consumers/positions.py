@@ -21,7 +21,6 @@ from typing import NamedTuple
 
 import msgspec
 
-from ..catalog.erasure_records import digest_of
 from ..catalog.table_changes import FoundChanges
 from ..errors import TimeTierError, VersionConflict
 from ..keys import MAX_BATCH_ITEMS, item_key, timeline_key, timestamp_floor
@@ -30,6 +29,7 @@ from ..scripting.bucket_ownership import shared_timeout_s
 from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
 from ..support.majority import majority_of
+from ..timelines.erasures import digest_of
 from ..timelines.partitions import PARTITIONS, partition_of
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import WriteRequest, read_items, read_pages, write

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from ..catalog.erasure_records import digest_of
+from ..timelines.erasures import digest_of
 from .behind import Owner, OwnersBehind
 from .group_calls import (
     MOST_AT_ONCE,

@@ -17,9 +17,9 @@ from typing import Annotated, Any
 
 import msgspec
 
-from ..catalog.erasure_records import digest_of
 from ..errors import InvalidRequest, Rejected
 from ..keys import item_key, owner_bytes, table_bytes, timeline_key
+from ..timelines.erasures import digest_of
 from ..timelines.holds import Hold
 from ..timelines.partitions import partition_of
 from ..transport.changes import Change

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated, ClassVar
 
 from ..gates import Gate
@@ -106,6 +107,11 @@ class ConsumedTables(Message):
 
     version: int
     tables: list[bytes]
+
+    @staticmethod
+    def of(version: int, ids: Iterable[bytes]) -> ConsumedTables:
+        """Return it for a version of the list, given the ids of its items."""
+        return ConsumedTables(version, sorted({one.partition(b"/")[0] for one in ids}))
 
 
 class FoundEntries(Message):

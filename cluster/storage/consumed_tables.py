@@ -7,8 +7,6 @@ that has never had a group sends nothing.
 
 from __future__ import annotations
 
-from ..catalog.erasure_records import decode_record, record_key
-from ..consumers.groups import consumed_tables, list_timeline_among
 from ..keys import bucket_of, bucket_prefix, split_item_key, split_timeline
 from ..messages import KEPT_CHANGES, PUT, ConsumedTables, Pong
 from ..replica.state.core import Core
@@ -18,6 +16,7 @@ from ..replica.state.rows import VERSION_BYTES, content_of, kind_of, prefix_end,
 from ..replica.state.sink_bounds import table_prefix
 from ..scripting.effects import Call, Script
 from ..timelines import internal
+from ..timelines.erasures import decode_record, record_key
 from .context import NodeContext
 
 TASK = "consumed tables"
@@ -30,7 +29,7 @@ class Announcer:
 
     def __init__(self, node: NodeContext) -> None:
         self._node = node
-        self._timeline = list_timeline_among(node.topology.buckets)
+        self._timeline = internal.groups_timeline(node.topology.buckets)
         self._read_for: tuple[object, ...] = ()
         self._consumed = ConsumedTables(0, [])
         self._due: dict[str, float] = {}  # by node
@@ -47,7 +46,7 @@ class Announcer:
             self._read_for, self._due, self._next_at = state, {}, 0.0
             if version := (in_memory.chosen if in_memory else core.chosen_of([key])[0]):
                 ids = [split_item_key(item)[1] for item in _items(core, key, b"", version)]
-                self._consumed = consumed_tables(version, ids)
+                self._consumed = ConsumedTables.of(version, ids)
                 core.kept.learn(self._consumed)
         if self._consumed.version and node.now() >= self._next_at and TASK not in node.tasks.running.values():
             node.tasks.spawn(TASK, node.drive(TASK, self._announce()))

@@ -57,6 +57,11 @@ class Internal(Enum):
 _BY_OWNER = {kind.owner: kind for kind in Internal}
 
 
+def groups_timeline(buckets: int) -> bytes:
+    """Return the key of the list of consumer groups, in their own table. Storage nodes read it too."""
+    return timeline_key(b"_consumers", b"groups", buckets)
+
+
 def kind_of(timeline: bytes) -> Internal | None:
     """Return what a timeline is; None for one of another table, or of a later release."""
     _, table, owner = split_timeline(timeline)

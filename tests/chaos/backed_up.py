@@ -11,8 +11,8 @@ from timetier.cluster.backup.format import Manifest
 from timetier.cluster.backup.reader import ColdSource, find_backup, read_group_rows, read_part
 from timetier.cluster.backup.table_items import TableItems
 from timetier.cluster.backup.target import Target
-from timetier.cluster.catalog.erasure_records import digest_of
 from timetier.cluster.keys import split_item_key, split_timeline
+from timetier.cluster.timelines.erasures import digest_of
 from timetier.cluster.timelines.heads import head_of
 
 from ..simulation.histories.cuts import BackedUp, Instant, as_reads, narrow

@@ -7,9 +7,9 @@ from array import array
 from msgspec.structs import replace
 from timetier.cluster.backup.erased_names import NameFilter
 from timetier.cluster.blocks.link import FORMAT, Carried, Link
-from timetier.cluster.catalog.erasure_records import record_id
 from timetier.cluster.keys import parts_timeline, timeline_key
 from timetier.cluster.messages import TimelineState
+from timetier.cluster.timelines.erasures import record_id
 
 ERASED = {b"t": {record_id("t", b"erin"): 7}}
 TIMELINE = timeline_key(b"t", b"erin", 64)

@@ -22,9 +22,10 @@ from timetier.cluster.backup.reader import read_manifest
 from timetier.cluster.backup.redacted_uri import RedactedUri
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
-from timetier.cluster.catalog.erasure_records import ErasedOwner, read_all_records, record_erasure, record_id
+from timetier.cluster.catalog.erasure_records import read_all_records, record_erasure
 from timetier.cluster.keys import item_key
 from timetier.cluster.scripting.drive import drive
+from timetier.cluster.timelines.erasures import ErasedOwner, record_id
 
 pytestmark = pytest.mark.medium
 

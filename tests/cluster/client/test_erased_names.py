@@ -10,8 +10,9 @@ from clusters.many_groups import play
 from msgspec.structs import replace
 from timetier import Unavailable
 from timetier.cluster.catalog import table_changes
-from timetier.cluster.catalog.erasure_records import ErasedOwner, erased_timeline, find_records, record_erasure
+from timetier.cluster.catalog.erasure_records import erased_timeline, find_records, record_erasure
 from timetier.cluster.consumers.erasure_copies import copy_records
+from timetier.cluster.timelines.erasures import ErasedOwner
 
 pytestmark = pytest.mark.medium
 

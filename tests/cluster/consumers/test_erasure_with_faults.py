@@ -6,7 +6,7 @@ from random import Random
 import pytest
 from clusters.clocked_cluster import play
 from clusters.storage_cluster import DAY_US
-from timetier.cluster.catalog.erasure_records import ErasedOwner, erased_timeline, record_erasure
+from timetier.cluster.catalog.erasure_records import erased_timeline, record_erasure
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.consumers.erased_owners import without_erased
 from timetier.cluster.consumers.group_calls import OwnerChanges, Renewal
@@ -14,6 +14,7 @@ from timetier.cluster.consumers.group_erasure import await_recalls, recall_work
 from timetier.cluster.consumers.groups import Group
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.scripting.drive import drive
+from timetier.cluster.timelines.erasures import ErasedOwner
 from timetier.cluster.transport.spans import TimelineSpan, count_span
 
 pytestmark = pytest.mark.medium

@@ -13,11 +13,12 @@ import msgspec
 import pytest
 from clusters.many_groups import ManyGroups, play
 from timetier.cluster.catalog import erasure_records
-from timetier.cluster.catalog.erasure_records import ErasedOwner, erased_timeline, record_key
+from timetier.cluster.catalog.erasure_records import erased_timeline
 from timetier.cluster.consumers import erasure_copies
 from timetier.cluster.consumers.group_erasure import recall_work
 from timetier.cluster.consumers.groups import Group, list_timeline
 from timetier.cluster.messages import PUT, AskOwners, Message
+from timetier.cluster.timelines.erasures import ErasedOwner, record_key
 from timetier.cluster.transport.write_requests import WriteRequest
 
 pytestmark = pytest.mark.long

@@ -4,11 +4,11 @@ from unittest.mock import ANY, Mock
 
 import msgspec
 from timetier import Change
-from timetier.cluster.catalog.erasure_records import digest_of
 from timetier.cluster.consumers.group_calls import Heartbeat, Lease, Noted, OwnerChanges, Progress, Renewal
 from timetier.cluster.consumers.membership import Assignment, Membership
 from timetier.cluster.consumers.positions import Positions, Standing
 from timetier.cluster.consumers.state import Options, Outcome, WorkerState
+from timetier.cluster.timelines.erasures import digest_of
 
 # ------------------------------------------------------------ a worker
 

@@ -14,7 +14,6 @@ from timetier.cluster.backup.format import Manifest
 from timetier.cluster.backup.reader import ColdSource, read_group_rows, read_part
 from timetier.cluster.backup.table_items import TableItems
 from timetier.cluster.backup.target import Target
-from timetier.cluster.catalog.erasure_records import digest_of
 from timetier.cluster.consumers.positions import POSITION, STATE_TABLE
 from timetier.cluster.keys import is_internal, item_key, split_timeline, timeline_key, timestamp_floor
 from timetier.cluster.messages import PUT, TimelineState
@@ -22,6 +21,7 @@ from timetier.cluster.replica.state.receipts import decode_receipt
 from timetier.cluster.replica.state.row_kinds import LOG
 from timetier.cluster.replica.state.rows import VERSION_BYTES, decode_record, decode_row, log_entry, version_of
 from timetier.cluster.replica.state.saved_receipts import decode_saved
+from timetier.cluster.timelines.erasures import digest_of
 from timetier.cluster.timelines.partitions import partition_of
 from timetier.cluster.timelines.request_stamps import keyed_id_of, without_holds
 

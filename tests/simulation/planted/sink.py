@@ -23,7 +23,7 @@ BUGS = [
         "floor not raised by an eviction",
         "the log is not asked for rows that were evicted",
         [
-            Edit("Maintenance._delete", "timeline.floor = max(timeline.floor, *map(version_of, names))", ""),
+            Edit("Maintenance._delete", "max(timeline.floor, *map(version_of, names))", "timeline.floor"),
             Edit("PlainEvictions.evict", "max(old.timeline.floor, newest)", "old.timeline.floor"),
         ],
         plans="sunk deletions",

@@ -15,7 +15,6 @@ from typing import Any
 
 import pytest
 from timetier.cluster.catalog import change_waits, table_changes
-from timetier.cluster.catalog.erasure_records import digest_of
 from timetier.cluster.client.consumers import backlogs, worker
 from timetier.cluster.consumers import behind, group_calls, portions, positions, sweeps
 from timetier.cluster.errors import OutcomeUnknown, Unavailable
@@ -23,6 +22,7 @@ from timetier.cluster.keys import item_key, split_item_key, timeline_key
 from timetier.cluster.messages import PUT
 from timetier.cluster.replica.queries import later_changes
 from timetier.cluster.replica.state import kept_changes
+from timetier.cluster.timelines.erasures import digest_of
 from timetier.cluster.timelines.partitions import partition_of
 from timetier.cluster.transport.write_requests import WriteRequest
 
