@@ -49,7 +49,8 @@ from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import WriteRequest, read_items, write
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import erase_request
-from .erasure_records import ErasedOwner, find_records
+from ..timelines.erasures import ErasedOwner
+from .erasure_records import find_records
 from .timeline_listing import ListedTimeline, list_timelines
 
 _BUCKETS_AT_ONCE = 256
