@@ -15,9 +15,9 @@ from contextlib import suppress
 from hashlib import sha256
 
 from ..carriers.base import Carrier
-from ..catalog.erasure_records import digest_of, erased_timeline
+from ..catalog.erasure_records import erased_timeline
 from ..consumers.group_calls import Progress
-from ..consumers.groups import Group, list_groups
+from ..consumers.groups import Group, announce_groups, list_groups
 from ..consumers.positions import POSITION, OtherGeneration
 from ..consumers.work_keys import RESTORED
 from ..errors import VersionConflict
@@ -26,6 +26,7 @@ from ..messages import PUT
 from ..scripting.drive import drive
 from ..scripting.effects import Script
 from ..scripting.view import View
+from ..timelines.erasures import digest_of
 from ..transport.single_calls import write_one
 from ..transport.write_requests import WriteRequest
 from .format import GroupRow, Manifest, SavedGroup, timelines_in
@@ -67,6 +68,8 @@ async def hold_groups(
 def release_groups(view: View, manifest: Manifest) -> Script[bool]:
     """Let the groups of `hold_groups` work. Return whether any was held."""
     was_held, mark = False, _mark(view, manifest.restore_name)
+    if manifest.saved_groups.groups:
+        yield from announce_groups(view)
     for saved in manifest.saved_groups.groups:
         was_held |= yield from _release(Group(view, saved.table, saved.name), mark)
     return was_held
