@@ -34,6 +34,7 @@ def with_jump(state: TimelineState) -> TimelineState:
         moved(deletions.cleared),
         moved(deletions.unknown),
     )
+    deletions.batches = None
     deletions.spans = [replace(span, version=moved(span.version)) for span in deletions.spans]
     receipts = [(moved(entry), row, popped) for entry, row, popped in decode_saved(state.receipts or b"")]
     return replace(

@@ -192,6 +192,7 @@ class _Lowering:
         held = yield from self._write(holds, _versions_of(high))
         yield from self._await_all_replicas(held)
         overtaken = yield from self._delete_expired({bucket_of(system): high[system].horizon for system in held})
+        # Only the consumers of 0.9 read the former horizon.
         horizon, former = horizon_key(self._table), former_horizon_key(self._table)
         changes = {
             system: {horizon: self._goal.to, former: max(high[system].horizon, high[system].former)}

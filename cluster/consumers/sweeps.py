@@ -9,8 +9,8 @@ was deleted. So no item comes again for it. It takes as many portions as it need
    What such a read finds can only be deleted later, and so belongs to the next sweep.
 3. Until the position has reached `through`, the owner's pending entry has the sweep. If it is lost, another begins.
 
-Expired items leave gaps too. So a gap ends at the horizon, unless a deletion has covered all of its span. Below a
-horizon that was lowered, a span of several deletions does not tell the two apart: there only `missed_deletions` is set.
+Expired items leave gaps too. So a gap ends at the horizon, unless a deletion has covered all of its span. Before
+a horizon is lowered, the times below it leave the summary. So a span that reaches there stems from later deletions.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from ..blocks.link import former_horizon_key, horizon_key
+from ..blocks.link import decode_horizon, horizon_key
 from ..errors import InvalidRequest, TimeTierError
 from ..keys import (
     MAX_ID_BYTES,
@@ -132,16 +132,16 @@ def next_gaps(view: View, owners: Sequence[OwnerToSweep]) -> Script[list[OwnerCh
         has_later = items is None or any(item.version > place.position for item in items)
         found.append((place, msgspec.structs.replace(sweep, after=after), gaps, has_later))
     horizons = yield from _read_horizons(view, [place for place, *_ in found])  # last, since they rise
-    for (place, sweep, gaps, has_later), its in zip(found, horizons, strict=True):
-        if isinstance(its, TimeTierError):
-            portions.append(unreadable(place.owner, place.position, its.message))
+    for (place, sweep, gaps, has_later), horizon in zip(found, horizons, strict=True):
+        if isinstance(horizon, TimeTierError):
+            portions.append(unreadable(place.owner, place.position, horizon.message))
             continue
-        changes = _as_changes(place, _common(gaps, _ranges([_unexpired(span, *its) for span in sweep.spans])))
+        unexpired = [(span.first if span.is_whole else max(span.first, horizon), span.last) for span in sweep.spans]
+        changes = _as_changes(place, _common(gaps, _ranges(unexpired)))
         if changes and not has_later:
             changes[-1] = changes[-1]._replace(is_last=True)
         version = place.position if has_later else sweep.through
-        is_doubtful = any(_unexpired(span, *its) != _unexpired(span, its[0], MIN_TIMESTAMP) for span in sweep.spans)
-        portion = OwnerChanges(place.owner, place.position, version, changes, bool(changes) or is_doubtful)
+        portion = OwnerChanges(place.owner, place.position, version, changes, bool(changes))
         portions.append(portion._replace(done_us=place.done_us, sweep=sweep.encode()))
     return portions
 
@@ -198,14 +198,6 @@ def joined_times(spans: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
     return joined
 
 
-def _unexpired(span: DeletedTimes, horizon: int, former: int) -> tuple[int, int]:
-    """Return the times of a span whose gaps stem from deletions. `former`: the highest horizon that was lowered."""
-    if span.is_whole:
-        return span.first, span.last
-    # Items below a former horizon were written anew, and one instant is as near as a summary comes to naming them.
-    return max(span.first, horizon, former if span.width else horizon), span.last
-
-
 def _as_changes(place: Place, gaps: Iterable[_Range]) -> list[Change]:
     changes = []
     for low, high in gaps:
@@ -225,19 +217,12 @@ def _first_item_from(low: bytes) -> tuple[int, bytes] | None:
     return (timestamp + 1, b"") if timestamp < MAX_TIMESTAMP else None
 
 
-def _read_horizons(view: View, places: Sequence[Place]) -> Script[list[tuple[int, int] | TimeTierError]]:
-    """Return for each place its horizon and its former horizon, or why they can't be read."""
+def _read_horizons(view: View, places: Sequence[Place]) -> Script[list[int | TimeTierError]]:
+    """Return for each place its horizon, or why that can't be read."""
     if not places:
         return []
-    table, timelines = table_in(places[0].timeline), [system_timeline(bucket_of(place.timeline)) for place in places]
-    found: list[list[int | TimeTierError]] = []
-    for key in (horizon_key(table), former_horizon_key(table)):  # in this order, as one may just turn into the other
-        read = yield from read_items(
-            view, ReadQueries(timelines, [key] * len(places)), shared_timeout_s(view), own=True
-        )
-        times = [int.from_bytes(item.value, "little", signed=True) if item else MIN_TIMESTAMP for item in read.items]
-        found.append([read.errors.get(at, time) for at, time in enumerate(times)])
-    return [
-        now if isinstance(now, TimeTierError) else former if isinstance(former, TimeTierError) else (now, former)
-        for now, former in zip(*found, strict=True)
-    ]
+    timelines = [system_timeline(bucket_of(place.timeline)) for place in places]
+    queries = ReadQueries(timelines, [horizon_key(table_in(places[0].timeline))] * len(places))
+    read = yield from read_items(view, queries, shared_timeout_s(view), own=True)
+    horizons = [decode_horizon(item.value) if item else MIN_TIMESTAMP for item in read.items]
+    return [read.errors.get(at, horizon) for at, horizon in enumerate(horizons)]

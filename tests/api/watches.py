@@ -148,11 +148,30 @@ class Watches(BadValues, Horizons):
         live = {key: value for key, value in copy.items.items() if key[0] >= self.model.horizons[table]}
         return live == {key: row.value for key, row in self.model.items(table, owner, version).items()}
 
+    def _items_suffice(self, table: str, owner: bytes, after: int, last: int) -> bool:
+        """Return whether the versions after one have only added items, which are all there.
+
+        The store can't be sure of that after a loss of history, nor where an item lands among those of a batch.
+        """
+        timeline, has_batch = self.model.timeline(table, owner), False
+        if self.model.base or timeline.deleted_at or after >= last:
+            return False
+        for version in range(after + 1, timeline.version + 1):
+            before = timeline.states[version - 1]
+            added = {key: row for key, row in timeline.states[version].items() if row.version == version}
+            if not (added and added.items() <= self.model.items(table, owner).items()):
+                return False
+            if has_batch and min(added)[0] <= max(before)[0]:
+                return False
+            has_batch |= len(added) > 1
+        return True
+
     def _apply(self, watcher: _Watcher, change: Change) -> None:
         table, owner, key = watcher.table, raw(change.owner), (change.timestamp, change.id)
         copy = watcher.copies[owner]
         assert change.version <= self.model.timeline(table, owner).version
         if change.kind == "restart":
+            assert not self._items_suffice(table, owner, copy.version, change.version), "a watch restarts needlessly"
             copy.items, copy.told, copy.is_anew = {}, set(), True
         assert copy.is_anew or change.version > copy.version, f"{change} comes twice, or late"
         assert copy.is_anew or (owner, change.version) not in watcher.silent, f"{change} tells of expired items"

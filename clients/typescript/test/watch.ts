@@ -30,6 +30,14 @@ test("a restart can be bounded, and has no mark until it is whole", async () => 
   watch.close();
 });
 
+test("a watch that resumes beyond the log gets the newer items, in order", async () => {
+  await table.append("far", "old");
+  const values = Array.from({ length: 600 }, (_, at) => `${at}`);
+  for (const value of values) await table.append("far", value);
+  const watch = await table.watch("far", { after: 1 });
+  assert.deepEqual(brief(await take(watch, values.length).finally(watch.close)), values);
+});
+
 test("wherever a stream breaks, nothing is missed or doubled", async () => {
   const values = ["ж", "😀", "c", "d", "e", "f"];
   for (const at of [0, 2, 4])

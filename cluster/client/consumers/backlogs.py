@@ -3,7 +3,7 @@
 Items are stored in the order of time, and a late one can lie anywhere. So the spans that may have any are read once,
 which divides them into *segments* with their lowest version. From these come the keys of the next items, a bounded
 number at a time. A segment is read again only when its turn comes, so the work for a timeline that was
-appended to grows no faster than its length.
+appended to grows no faster than its length. Watches use this too (`../watches/newer_items.py`).
 
 Items up to the backlog's version can only disappear meanwhile, and then a later change says so.
 """
@@ -12,18 +12,31 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import deque
+from collections.abc import Awaitable, Callable
 from operator import attrgetter
-from typing import NamedTuple
+from typing import Any, NamedTuple, Protocol
 
-from ...consumers.group_calls import GroupCalls, OwnerChanges
+from ...consumers.group_calls import OwnerChanges
 from ...consumers.portions import PORTION_BYTES, PORTION_CHANGES, as_changes
 from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, decode_token, item_key, timestamp_floor
-from ...transport.read_requests import ReadQueries
+from ...timelines.packed_items import Item
+from ...transport.pages import Page
+from ...transport.read_requests import ReadQueries, ReadResults
 from ...transport.spans import TimelineSpan
-from ..store_interface import TableStore
 
 PAGE_ITEMS = 1_000
 KEYS_IN_MEMORY = 25_000  # and up to twice as many while they are collected
+
+LaterSpans = Callable[[bytes, int, int], Awaitable[list[tuple[int, int]]]]
+"""See `GroupCalls.later_spans`."""
+
+
+class ItemReads(Protocol):
+    """What a backlog needs of a `TableStore`."""
+
+    async def read_span(self, span: TimelineSpan, limit: int) -> Page[Any]: ...
+
+    async def read_all_items(self, queries: ReadQueries) -> ReadResults[Item[Any] | None]: ...
 
 
 class _Key(NamedTuple):
@@ -46,10 +59,10 @@ class _Segment(NamedTuple):
 class Backlog:
     """The items of one owner after a position, up to the version of a portion that `is_long`."""
 
-    def __init__(self, store: TableStore, calls: GroupCalls, timeline: bytes, long: OwnerChanges) -> None:
+    def __init__(self, store: ItemReads, later_spans: LaterSpans, timeline: bytes, long: OwnerChanges) -> None:
         self.position = long.position
         self._store = store
-        self._calls = calls
+        self._later_spans = later_spans
         self._timeline = timeline
         self._owner, self._version = long.owner, long.version
         self._segments: list[_Segment] | None = None
@@ -87,7 +100,7 @@ class Backlog:
         keys: list[_Key] = []
         if self._segments is None:
             self._segments = []
-            for first, last in await self._calls.later_spans(self._owner, self.position, self._version):
+            for first, last in await self._later_spans(self._owner, self.position, self._version):
                 after, end = timestamp_floor(first) if first > MIN_TIMESTAMP else b"", timestamp_floor(last + 1)
                 span = TimelineSpan(self._timeline, after, end if last < MAX_TIMESTAMP else b"", oldest=True)
                 await self._scan(span, end, keys, most, self._segments)

@@ -38,11 +38,16 @@ logger = logging.getLogger(__name__)
 
 
 class Tasks:
-    """Tasks that wait for conditions. The first `error` of one ends all. `on_reset`: called for a VersionConflict."""
+    """Tasks that wait for conditions. The first `error` of one ends all. `on_reset`: called for a VersionConflict.
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, on_reset: Callable[[], None]) -> None:
+    `on_change`: called at each `notify`, and so whenever a task ends.
+    """
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, on_reset: Callable[[], None], on_change: Callable[[], None]
+    ) -> None:
         self.error: Exception | None = None
-        self._loop, self._on_reset = loop, on_reset
+        self._loop, self._on_reset, self._on_change = loop, on_reset, on_change
         self._scopes: dict[asyncio.Task[None], object] = {}
         self._waiters: dict[asyncio.Future[None], Callable[[], object]] = {}
         self._savers: dict[asyncio.Future[None], Save] = {}  # too many to check at each change of the state
@@ -68,10 +73,11 @@ class Tasks:
         self.notify()
 
     def notify(self) -> None:
-        """Have the conditions checked."""
+        """Act on a change of the state, and have the conditions checked."""
         if not self._is_notified:
             self._is_notified = True
             self._loop.call_soon(self._wake)
+        self._on_change()
 
     def _wake(self) -> None:
         self._is_notified = False
@@ -119,7 +125,7 @@ class Worker:
         self.table, self.options, self.loop = table, options, asyncio.get_running_loop()
         self.pid = os.getpid()
         self.is_stopped = False
-        self.tasks = Tasks(self.loop, self._hurry)
+        self.tasks = Tasks(self.loop, self._hurry, self._start_writes)
         self._store, self._calls = store, store.group_calls(table, options.group)
         self._state = WorkerState(store.random.randbytes(8).hex(), options, table.encode(), self.loop.time())
         self._closing: asyncio.Task[None] | None = None
@@ -174,7 +180,7 @@ class Worker:
         state.begin_step(now())
         try:
             while not self.is_stopped:
-                self._changed()
+                self.tasks.notify()
                 if not await self.tasks.until(is_due, deadline):
                     raise self._timed_out()
                 if state.is_drained(now()):
@@ -201,7 +207,7 @@ class Worker:
         """Begin to save the outcome of a delivery, or the index in its portion up to which it is done."""
         state, now = self._state, self.loop.time()
         save = state.advance(delivery, outcome, now) if isinstance(outcome, int) else state.end(delivery, outcome, now)
-        self._changed()
+        self.tasks.notify()
         return save
 
     async def save(self, outcomes: Iterable[tuple[Delivery, Outcome | int]]) -> None:
@@ -221,7 +227,7 @@ class Worker:
     async def _leave(self) -> None:
         state = self._state
         state.leave(self.loop.time())
-        self._changed()
+        self.tasks.notify()
         await asyncio.gather(*self.tasks.cancel(self, state.behind), return_exceptions=True)
         with suppress(Exception):
             async with asyncio.timeout(LEAVE_S):
@@ -237,8 +243,8 @@ class Worker:
             await self._has_left.wait()
         except asyncio.CancelledError:
             await asyncio.gather(*self.tasks.cancel(None), return_exceptions=True)
-            self._writing.clear()
             if any(self._state.unsaved.values()) and not self._store.is_closed:
+                self._writing.clear()
                 self._closing = self.loop.create_task(self._leave())
                 await self._closing
             raise
@@ -266,7 +272,7 @@ class Worker:
     async def _renew(self, dead: Sequence[Heartbeat] = ()) -> None:
         state = self._state
         cursor = state.checkpoint(self.loop.time())
-        self._changed()
+        self.tasks.notify()
         if state.unsaved[None]:
             self._awaited = last = state.unsaved[None][-1]
             await self.tasks.until(lambda: last.is_saved or len(state.unsaved) > 1)
@@ -279,7 +285,7 @@ class Worker:
             raise
         if state.phase is not Phase.LEAVING:
             state.adopt(lease, self.loop.time())
-            self._changed()
+            self.tasks.notify()
 
     async def _listen(self) -> None:
         """Renew the lease as soon as others have changed the membership."""
@@ -390,13 +396,13 @@ class Worker:
         for portion in portions:
             self._arrived(behind, asked.pop(portion.owner), portion)
         behind.put_back(list(asked.values()))
-        self._changed()
+        self.tasks.notify()
 
     async def _read_backlog(self, behind: OwnersBehind, owner: Owner, long: OwnerChanges) -> None:
         backlog: Backlog | None = behind.backlogs.get(owner.name)
         if backlog is None or not backlog.covers(long.position):
             timeline = timeline_key(self.table.encode(), owner.name, self._store.buckets)
-            backlog = behind.backlogs[owner.name] = Backlog(self._store, self._calls, timeline, long)
+            backlog = behind.backlogs[owner.name] = Backlog(self._store, self._calls.later_spans, timeline, long)
         async with self._retried_scans if owner.problems else nullcontext(), self._scans:
             await self.tasks.until(behind.has_room)
             keeps_keys = len(behind.backlogs) <= BACKLOGS_AT_ONCE
@@ -434,9 +440,8 @@ class Worker:
 
     # ------------------------------------------------------------ saving
 
-    def _changed(self) -> None:
-        """Act on a change of the state."""
-        self.tasks.notify()
+    def _start_writes(self) -> None:
+        """Give each list of what is unsaved a task. An owner's next turn waits for that, so it follows every change."""
         for partition, saves in self._state.unsaved.items():
             if saves and partition not in self._writing and self.tasks.error is None:
                 self._writing.add(partition)
@@ -473,7 +478,7 @@ class Worker:
                 self.tasks.wake_savers()
                 if any(save.ends and save.ends.behind is not state.behind for save in saves):
                     self._unpark()
-            self._changed()
+            self.tasks.notify()
         self._writing.remove(partition)
 
     async def _retry(self, call: Callable[[], Awaitable[T]], *, is_needed: bool = True) -> T:

@@ -1,11 +1,13 @@
 """Watches: an iterator over the changes of timelines. `subscriptions.py` fetches the log entries for it.
 
-**Rereading.** The log of a timeline is short. If no replica has the next entry any more, the watch rereads the whole
-timeline, page by page, and delivers new log entries between the pages. A page contributes only items that are no newer
-than the version of the first page; all others come from the log. So nothing is delivered twice, and rereading ends
-however fast the timeline is written. A later page lacks what was replaced or deleted since the first one, so the
-reader's copy is complete only once the log has reached the version of the last page. With a `restart_limit` the pages
-end after that many items.
+**Beyond the log.** The log of a timeline is short. If no replica has the next entry any more, `newer_items.py` makes
+the next entries from the items, if it can. The cursor takes them as it takes any, and then asks for the log again.
+
+**Rereading.** Otherwise the watch rereads the whole timeline, page by page, and delivers new log entries between the
+pages. A page contributes only items that are no newer than the version of the first page; all others come from the log.
+So nothing is delivered twice, and rereading ends however fast the timeline is written. A later page lacks what was
+replaced or deleted since the first one, so the reader's copy is complete only once the log has reached the version of
+the last page. With a `restart_limit` the pages end after that many items.
 
 **Expiry.** The log still has expired items until a replica deletes their rows, and the replica that sends an entry may
 not yet know a horizon that readers have seen. So in a table that may have a horizon, entries are held back for a strong
@@ -40,6 +42,7 @@ from ..changes import BaseWatch
 from ..store_interface import TableStore, check_loop
 from ..watch_marks import WatchMark
 from ..whole_values import WholeValues
+from .newer_items import NewerItems
 from .subscriptions import Subscriptions, WatchBuffer, WatchCursor, subscriptions_of
 
 PAGE_ITEMS = 1_000
@@ -77,6 +80,7 @@ class AsyncWatch(BaseWatch):
         starts: Mapping[bytes, WatchMark | None],
         timeout_s: float | None,
         read_stored: Callable[[ReadQueries], Awaitable[PageResults]],
+        newer_items: NewerItems,
         whole_values: WholeValues | None,
         restart_limit: int | None = None,
         buffer: WatchBuffer | None = None,
@@ -85,6 +89,7 @@ class AsyncWatch(BaseWatch):
         super().__init__(timelines, starts, timeout_s)
         self._store = store
         self._read_stored = read_stored
+        self._newer_items = newer_items
         self._whole_values = whole_values
         self._restart_limit = sys.maxsize if restart_limit is None else restart_limit
         self._unjoined: deque[tuple[WatchCursor, Change]] = deque()  # a large value, and the changes behind it
@@ -167,6 +172,8 @@ class AsyncWatch(BaseWatch):
             await self._read(self._join_next, deadline)
         elif self._unread and not self._turns_before_page:
             await self._read(self._continue_reread, deadline)
+        elif buffer.ready and buffer.ready[0].has_gap and not buffer.ready[0].entries:
+            await self._read(self._pass_gap, deadline)
         elif buffer.ready and _waits_for_horizon(view, buffer.ready[0]):
             await self._read(self._read_horizons, deadline)
         elif buffer.ready:
@@ -187,14 +194,8 @@ class AsyncWatch(BaseWatch):
     # ------------------------------------------------------------ the log
 
     def _deliver(self, cursor: WatchCursor) -> None:
-        """Queue the next buffered changes of one timeline for the reader, or start to reread it after a gap."""
+        """Queue the next buffered changes of one timeline for the reader."""
         assert self._subscriptions is not None, "cursors have entries only after the start"
-        if cursor.has_gap and not cursor.entries:
-            cursor.is_reread = True
-            before = self._rereads.get(cursor.timeline)
-            reread = self._rereads[cursor.timeline] = self._unread[cursor.timeline] = _Reread(cursor)
-            reread.held = None if before is None else before.held
-            return
         # Cursors take turns, one entry each. One that is being reread takes all, or it would fall behind the log.
         last = cursor.checked if _may_expire(self._store.view, cursor) else cursor.position
         while cursor.entries and cursor.entries[0].version <= last:
@@ -287,7 +288,30 @@ class AsyncWatch(BaseWatch):
                 withdrawn.append(self._pending.pop())
         self._pending.extend([pending for pending in reversed(withdrawn) if pending[0] != timeline])
 
-    # ------------------------------------------------------------ rereading
+    # ------------------------------------------------------------ beyond the log
+
+    async def _pass_gap(self) -> None:
+        """Give the next cursor some entries that have left the log, or start to reread its timeline."""
+        assert self._subscriptions is not None, "cursors have gaps only after the start"
+        cursor, entries = self._buffer.ready[0], []
+        if not (cursor.is_reread or cursor.timeline in self._without_version):
+            try:
+                entries = await self._newer_items.after(cursor.timeline, cursor.position, self._restart_limit)
+            except Unavailable:
+                self._buffer.ready.rotate(-1)  # the other timelines may be within reach
+                await asyncio.sleep(OUTAGE_PAUSE_S)
+                return
+        self._buffer.ready.popleft()
+        self._turns_before_page = max(0, self._turns_before_page - 1)
+        if entries:
+            cursor.has_gap = False
+            cursor.take(entries)
+            self._subscriptions.join([cursor])
+            return
+        cursor.is_reread = True
+        before = self._rereads.get(cursor.timeline)
+        reread = self._rereads[cursor.timeline] = self._unread[cursor.timeline] = _Reread(cursor)
+        reread.held = None if before is None else before.held
 
     async def _continue_reread(self) -> None:
         await self._read_next_page(next(iter(self._unread.values())))

@@ -20,7 +20,8 @@ from msgspec import UNSET, UnsetType
 from ...client.arguments import timeline_of
 from ...client.changes import watched_timelines
 from ...client.watch_marks import NO_CLUSTER, starts_of
-from ...client.watches.watch import OUTAGE_PAUSE_S, STEPS_PER_TURN, AsyncWatch
+from ...client.watches.newer_items import NewerItems
+from ...client.watches.watch import OUTAGE_PAUSE_S, PAGE_ITEMS, STEPS_PER_TURN, AsyncWatch
 from ...client.whole_values import PAGE_BYTES
 from ...errors import Corrupt, InvalidRequest, TimeTierError, TooLarge, Unauthorized, Unavailable
 from ...keys import owner_bytes
@@ -32,6 +33,7 @@ from ..schema import events
 from ..schema.errors import problem_of
 from ..schema.names import joined, split
 from .backlogs import Backlog
+from .counted_reads import page_bytes, scan_slot
 from .event_json import CHANGE_BYTES, LargeValue, encode_run, runs_of
 from .requests import Request
 
@@ -114,7 +116,10 @@ class _Stream:
         starts = starts_of(table.encode(), store.buckets, timelines, marks)
         limit = None if restart_limit is UNSET else restart_limit
         self._backlog = backlog = Backlog(request)
-        self._watch = AsyncWatch(store, timelines, starts, events.HEARTBEAT_S, backlog.read_page, None, limit, backlog)
+        newer_items = NewerItems(store, partial(scan_slot, request.call, page_bytes(PAGE_ITEMS, PAGE_BYTES)))
+        self._watch = AsyncWatch(
+            store, timelines, starts, events.HEARTBEAT_S, backlog.read_page, newer_items, None, limit, backlog
+        )
         self._as_json = request.query.values == "json"
         self._unsent = b""  # short parts of the current event
         self._is_within_event = self._has_token_ended = False

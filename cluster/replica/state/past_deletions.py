@@ -9,15 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 from ...keys import is_system
-from ...messages import PUT
-from ...messages.deletion_summary import DeletionSummary, Entry
+from ...messages.deletion_summary import SUMMARY_BATCHES, DeletionSummary, Entry
 from ...timelines.fences import is_expiry
 from .core import Core
 from .rows import Record, decode_record, log_entry, log_key
 from .timeline import Timeline
 
 _Entry = tuple[int, Record]  # a chosen record with its version
-_BYTES_WITHOUT_SPANS = 8  # a summary of up to this size is not worth condensing
+_BYTES_WITHOUT_SPANS = 12  # a summary of up to this size is not worth condensing
 
 
 def has_summary(timeline: Timeline) -> bool:
@@ -31,7 +30,7 @@ def with_records(core: Core, timeline: Timeline, records: Iterable[_Entry], earl
         return timeline.deletions
     summary = DeletionSummary.decode(earlier or timeline.deletions)
     summary.add(_entries(records))
-    return summary.encode()
+    return _encoded(core, summary)
 
 
 def summary_to(core: Core, timeline: Timeline, version: int, *, after: int = 0, last: Sequence[_Entry] = ()) -> bytes:
@@ -47,7 +46,7 @@ def summary_to(core: Core, timeline: Timeline, version: int, *, after: int = 0, 
         summary.add(_entries((log_entry(name), decode_record(row)) for name, row in rows))
     summary.add(_entries(last))
     summary.skip_to(version)
-    return summary.encode()
+    return _encoded(core, summary)
 
 
 def condensed(timeline: Timeline) -> bytes:
@@ -56,6 +55,12 @@ def condensed(timeline: Timeline) -> bytes:
         return timeline.deletions
     summary = _summary_of(timeline)
     summary.condense(timeline.deleted_spans)
+    return summary.encode()
+
+
+def _encoded(core: Core, summary: DeletionSummary) -> bytes:
+    if not SUMMARY_BATCHES.is_open(core.cluster_version):
+        summary.batches = None
     return summary.encode()
 
 
@@ -69,4 +74,4 @@ def _summary_of(timeline: Timeline) -> DeletionSummary:
 def _entries(records: Iterable[_Entry]) -> Iterator[Entry]:
     for version, record in records:
         only_expires = record.request_ids and is_expiry(record.request_ids[0])
-        yield (version, bytes((PUT,)), [b""]) if only_expires else (version, record.kinds, record.keys)
+        yield (version, None, record.keys or [b""]) if only_expires else (version, record.kinds, record.keys)

@@ -35,6 +35,7 @@ from itertools import chain, compress, islice
 
 from ...keys import MAX_ID_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_of, item_key, split_item_key, timestamp_floor
 from ...messages import ERASE, PUT, WIPE, Ballot
+from ...timelines.appends import MARK, append_id, id_number
 from ...timelines.request_stamps import is_keyed
 from ..state.core import Core
 from ..state.hidden_spans import LARGE_ROW_BYTES, DescendingScan
@@ -45,7 +46,6 @@ from ..state.sink_bounds import table_prefix_of
 from ..state.timeline import ItemPosition, Timeline, Waiter
 from .items_ahead import MOST_AHEAD_US, NO_TIMESTAMP, SEARCH_ROWS, ItemsAhead, StillSearching
 
-MARK = b"~"
 TIMESTAMP_BYTES, UNIT_BYTES = 8, 4  # length of a time in a request: a timestamp, or the units per second of the clock
 MOST_PER_SECOND = 1_000_000_000
 FOLLOWS_CLOCK = b".c"
@@ -72,16 +72,6 @@ def _named_keys(request: Iterable[bytes]) -> set[bytes]:
     return {key for key in request if not is_time(key)}
 
 
-def append_id(entry: int, request: int = 0, item: int = 0) -> bytes:
-    """Return the id of an appended item, by its entry, the request's place in it, and the place in the request.
-
-    >>> append_id(42), append_id(42, 0, 1), append_id(42, 10), append_id(100)
-    (b'~b42', b'~b42a0a1', b'~b42b10', b'~c100')
-    """
-    places = b"" if not (request or item) else _number(request) + (_number(item) if item else b"")
-    return MARK + _number(entry) + places
-
-
 def unique_id(plain: bytes, random_bits: int) -> bytes:
     """Return the form of an `append_id` that no other item has, whatever timeline it was copied from.
 
@@ -94,11 +84,6 @@ def unique_id(plain: bytes, random_bits: int) -> bytes:
 def _append_id_in(key: bytes) -> bytes:
     """Return the `append_id` from which the key of an appended item was made."""
     return MARK + key[key.rfind(MARK) + len(MARK) : -len(_END)].removeprefix(b"z").partition(b".")[0]
-
-
-def _number(number: int) -> bytes:
-    digits = b"%d" % number
-    return bytes((ord("a") - 1 + len(digits),)) + digits
 
 
 def id_behind(last: bytes, own: bytes) -> bytes:
@@ -315,7 +300,7 @@ class Appends:
         if receipt is None or request_id not in receipt.request_ids:
             return []
         place = receipt.request_ids.index(request_id)
-        first, further = append_id(entry, place), MARK + _number(entry) + _number(place)
+        first, further = append_id(entry, place), MARK + id_number(entry) + id_number(place)
         return [key for key in receipt.appended if (own := _append_id_in(key)) == first or own.startswith(further)]
 
     def _keys_in_log(self, timeline: Timeline, waiter: Waiter, entry: int) -> list[bytes]:

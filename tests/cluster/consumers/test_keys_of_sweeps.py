@@ -2,8 +2,11 @@
 
 import pytest
 from clusters.clocked_cluster import play
+from timetier.cluster.consumers import portions
 
-from .test_deletions import OLD, stay_away
+from .test_deletions import OLD
+from .test_erasure_with_faults import erase
+from .test_gaps_are_right import lose_waiting_changes
 
 pytestmark = pytest.mark.medium
 
@@ -17,6 +20,8 @@ async def copy_under_keys(cluster, *, is_done):
                 key = work.key(change)
                 if change.kind == "put":
                     await table.put("copy", change, change.value, idempotency_key=key)
+                elif change.kind == "delete":
+                    await table.delete("copy", change, idempotency_key=key)
                 elif change.kind == "clear":
                     await table.delete_timeline("copy", idempotency_key=key)
                 else:
@@ -40,7 +45,7 @@ def test_a_clear_keeps_its_key_and_the_deletions_after_it_have_their_own(tmp_pat
         await copy_under_keys(cluster, is_done=False)
         assert await copied(cluster) == [b"stays", b"goes"]
         await cluster.table.delete("ann", OLD + 1)
-        await stay_away(cluster)
+        await lose_waiting_changes(cluster)
         await copy_under_keys(cluster, is_done=True)
         assert await copied(cluster) == [b"stays"]
 
@@ -56,8 +61,28 @@ def test_a_gap_that_stands_for_later_deletions_has_another_key(tmp_path):
         await copy_under_keys(cluster, is_done=False)
         assert await copied(cluster) == [b"stays", b"goes"]
         await cluster.table.delete("ann", OLD + 1)
-        await stay_away(cluster)
+        await lose_waiting_changes(cluster)
         await copy_under_keys(cluster, is_done=True)
         assert await copied(cluster) == [b"stays"]
+
+    play(tmp_path, main)
+
+
+@pytest.mark.parametrize("staying", [[], [b"stays"]])
+def test_the_clear_of_an_erasure_stands_for_no_later_deletion(tmp_path, monkeypatch, staying):
+    """A portion that ends before an erasure, as that of a lagging replica does, is replaced by its "clear"."""
+
+    async def main(cluster):
+        await cluster.table.put("bob", OLD, b"")
+        await copy_under_keys(cluster, is_done=True)
+        await cluster.table.delete("ann", OLD)
+        await erase(cluster, "ann")
+        await cluster.table.put_many([("ann", OLD + at, value) for at, value in enumerate([b"goes", *staying])])
+        await copy_under_keys(cluster, is_done=False)
+        assert await copied(cluster) == [*staying, b"goes"]
+        await cluster.table.delete("ann", OLD)
+        monkeypatch.setattr(portions, "PORTION_CHANGES", 1)
+        await copy_under_keys(cluster, is_done=True)
+        assert await copied(cluster) == staying
 
     play(tmp_path, main)

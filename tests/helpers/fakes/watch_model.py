@@ -10,6 +10,8 @@ from timetier.cluster.messages import (
     NOT_WATCHED,
     OK,
     STALE,
+    AskEntries,
+    FoundEntries,
     Message,
     TimelineChanges,
     WatchChanges,
@@ -43,6 +45,8 @@ class WatchModel(ModelStore):
         others = super()._door(node)
 
         async def handle(message: Message) -> Message | None:
+            if isinstance(message, AskEntries):  # without a summary, so a watch beyond the log restarts
+                return FoundEntries([TimelineChanges(key, STALE, self.floors[key], []) for key in message.timelines])
             if not isinstance(message, WatchChanges):
                 return await others(message)
             self.log.append((node, message))

@@ -13,6 +13,7 @@ from random import Random
 from typing import Any
 
 import pytest
+from timetier.cluster.client.consumers import backlogs
 from timetier.cluster.client.watches import subscriptions, watch
 from timetier.cluster.errors import TimeTierError
 from timetier.cluster.keys import MIN_TIMESTAMP, item_key, split_item_key, timeline_key
@@ -159,13 +160,18 @@ class SimWatcher:
             self._report(f"{owner}: version {change.version} follows {copy.version}")
         elif (entry := history.entries.get(change.version)) is None or entry.keys is None:
             self._report(f"{owner}: version {change.version} was not chosen")
-        elif copy.entry != [one for one in told_of(entry) if one in copy.entry or not self._has_expired(owner, one)]:
+        elif not self._is_whole(owner, copy.entry, entry):
             self._report(f"{owner}: version {change.version} is {copy.entry}, chosen was {entry}")
         copy.entry = []
         copy.version = change.version
         if change.version <= history.version:
             self._compare(owner, copy, {key: row.value for key, row in history.items(change.version).items()})
         self._kept[owner] = _Copy(copy.version, dict(copy.items), self._mark(copy.version))
+
+    def _is_whole(self, owner: str, got: list[Told], entry: Entry) -> bool:
+        """Return whether some changes are those of an entry. Beyond the log, its puts come in the order of time."""
+        due = [one for one in told_of(entry) if one in got or not self._has_expired(owner, one)]
+        return got == due or (all(kind == PUT for kind, *_ in due) and got == sorted(due))
 
     def _horizon(self, owner: str) -> int:
         return self._world.checks.expiry.horizon_of(_timeline(owner))
@@ -240,6 +246,8 @@ def tighten(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(subscriptions, "PING_S", 0.2)
     patch.setattr(subscriptions, "STAY_S", 2.0)
     patch.setattr(watch, "PAGE_ITEMS", 2)
+    patch.setattr(backlogs, "PAGE_ITEMS", 2)
+    patch.setattr(backlogs, "PORTION_CHANGES", 2)
     patch.setattr(watchers, "ENTRIES_PER_STEP", 3)
     patch.setattr(watchers, "KEPT_S", 0.5)
 

@@ -20,6 +20,7 @@ from timetier.cluster.http.client import cancellation
 from timetier.cluster.http.client import watch as remote_watch
 from timetier.cluster.http.gateway.tokens import revoke_token
 from timetier.cluster.http.schema import events
+from timetier.cluster.keys import timeline_key
 
 pytestmark = pytest.mark.long
 
@@ -75,6 +76,26 @@ def test_changes_and_marks_are_those_of_a_direct_watch(
             for _ in range(6):
                 assert (next(remote), remote.marks) == (next(direct), direct.marks)
             assert remote.versions == {name: 6}
+
+
+def test_a_watch_that_resumes_beyond_the_log_gets_the_newer_items(
+    gateway: ServedGateway, store: Store, owner: str
+) -> None:
+    table = gateway.tiers.table()
+    mark = table.mark(table.append_many([(owner, b"old")] * 3)[-1].version)
+    values = [bytes(1_100_000), *(b"%d" % number for number in range(600))]
+    for value in values:
+        table.append(owner, value)
+    key = timeline_key(b"t", owner.encode(), gateway.store.buckets)
+    replicas = [node._life.replica for node in gateway.tiers.tiers.storage.values()]
+
+    async def floors() -> list[int]:
+        return [replica.core.timeline(key).floor for replica in replicas if replica is not None]
+
+    until(lambda: min(gateway.run(floors())) > 2, "the logs to be cut")
+    with store.table("t").watch(owner, after=mark) as changes:
+        assert [change.value for change in islice(changes, len(values))] == values
+        assert changes.marks == {owner: table.mark(1 + len(values))}
 
 
 def test_a_break_within_a_version_doubles_nothing(gateway: ServedGateway, store: Store, owner: str) -> None:

@@ -6,6 +6,7 @@ from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, timest
 from timetier.cluster.messages import DELETE, ERASE, PUT, WIPE
 from timetier.cluster.messages.deletion_summary import MOST_SPANS, DeletedTimes, DeletionSummary, all_times
 from timetier.cluster.replica.state.rows import TimelineMeta, is_plain_meta
+from timetier.cluster.timelines.appends import append_id
 from timetier.cluster.timelines.deleted_spans import DeletedSpan, span_key
 
 TIMES = st.integers(-200, 200) | st.sampled_from([MIN_TIMESTAMP, MAX_TIMESTAMP])
@@ -64,3 +65,27 @@ def test_a_meta_row_keeps_the_summary_in_each_of_its_forms():
                 found = TimelineMeta.decode(row := meta.encode())
                 assert (found.deletions, found.deleted_spans, found.checked) == (summary, spans, checked)
                 assert is_plain_meta(row) == (log_low == 1 and not spans)
+
+
+IDS = st.sampled_from([b"", b"a", b"\xff", *map(append_id, range(1, 6))])
+KEYS = st.builds(item_key, st.integers(0, 4) | st.sampled_from([MIN_TIMESTAMP, MAX_TIMESTAMP]), IDS)
+
+
+@given(st.lists(st.lists(st.lists(KEYS, min_size=1, max_size=3, unique=True), max_size=3), max_size=4))
+def test_a_batch_that_has_lost_an_item_is_in_doubt(rounds):
+    summary, version, batch_of, lost = DeletionSummary(), 0, dict[bytes, int](), 0
+    for entries in rounds:
+        summary.add([(version + at, bytes((PUT,)) * len(keys), keys) for at, keys in enumerate(entries, 1)])
+        summary = DeletionSummary.decode(summary.encode())
+        for keys in entries:
+            version, lost = version + 1, max(lost, *(batch_of.get(key, 0) for key in keys))
+            batch_of |= dict.fromkeys(keys, version if len(keys) > 1 else 0)
+        assert summary.only_adds_after(version) and not summary.only_adds_after(lost - 1)
+
+
+def test_an_expiry_takes_its_times_out_of_the_spans():
+    summary, deleting = DeletionSummary(), bytes((DELETE,))
+    summary.add([(1, deleting, [item_key(1)]), (2, bytes((ERASE,)), [span_key(b"", timestamp_floor(7))])])
+    expiry = 4, None, [span_key(b"", timestamp_floor(5))]
+    summary.add([(3, deleting * 2, [item_key(2), item_key(8)]), expiry, (5, deleting, [item_key(3)])])
+    assert set(summary.spans) == {DeletedTimes(2, 5, 1, is_whole=True), DeletedTimes(3, 8), DeletedTimes(5, 3)}
