@@ -70,8 +70,8 @@ def _after_erasure(
     if not has_sweeps:
         return portion._replace(version=pages.versions[0], changes=[], missed_deletions=True, is_long=has_items)
     place = Place(portion.owner, timeline, portion.position, portion.done_us)
+    # The sweep ends at the erasure. Its "clear" has the key of the logged one, so it must stand for nothing later.
     if not (has_items and portion.position):
-        # It has the key of the logged "clear", so it stands for nothing later: see `new_sweep`.
         return clearing(place, Sweep(erased, erased), has_items=has_items)
-    sweep = Sweep(pages.versions[0], erased, (all_times(erased, is_whole=True),))  # gaps, which spare what is done
+    sweep = Sweep(erased, erased, (all_times(erased, is_whole=True),))  # gaps, which spare what is done
     return (yield from next_gaps(view, [OwnerToSweep(place, sweep)]))[0]
