@@ -13,7 +13,7 @@ from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.scripting.drive import drive
 
 from .cluster import Shape
-from .model import LEAST, Owner, raw
+from .model import Owner, raw
 from .writes import Writes
 
 _STUCK_S = 30.0
@@ -29,11 +29,13 @@ class Consumers(Writes):
         super()._begin(shape)
         self._done: dict[tuple[str, bytes], int] = {}
         self._copies: dict[tuple[str, bytes], Copy] = {}
-        self._expired_below: dict[str, int] = {}  # the highest horizon that each table has had
 
-    def _note_sink(self, table: str) -> None:
-        super()._note_sink(table)
-        self._expired_below[table] = max(self._expired_below.get(table, LEAST), self.model.horizons[table])
+    def _note_lowering(self, table: str, owners: list[bytes], horizon: int) -> None:
+        """Copies keep what has expired, so the check forgets it. Whatever is written there later counts again."""
+        for (name, _), copy in self._copies.items():
+            for key in [key for key in copy if name == table and key[0] < self.model.horizons[table]]:
+                del copy[key]
+        super()._note_lowering(table, owners, horizon)
 
     def erase_owner(self, owner: Owner, tables: list[str] | None = None) -> None:
         """The name is not given to a group that is created later, so it can't clear the copy of a dropped table."""
@@ -99,7 +101,7 @@ class Consumers(Writes):
         """Return whether there is an item that the group has not had, or a deleted one that it keeps."""
         for (name, owner), copy in self._copies.items():
             kept = copy.keys() - self.model.timeline(name, owner).rows.keys()
-            if name == table and any(key[0] >= self._expired_below.get(table, LEAST) for key in kept):
+            if name == table and any(key[0] >= self.model.horizons[table] for key in kept):
                 return True
         owners = [owner for name, owner in self.model.timelines if name == table]
         newest = {o: max((row.version for row in self.model.items(table, o).values()), default=0) for o in owners}

@@ -16,7 +16,7 @@ from timetier.cluster.blocks.erasure_rounds import run_timeline
 from timetier.cluster.keys import bucket_of, timeline_hash
 from timetier.cluster.placement.rebalancing import moving_buckets
 from timetier.cluster.placement.static_map import load_map
-from timetier.cluster.replica.writes.appends import append_id
+from timetier.cluster.timelines.appends import append_id
 
 from .plan import (
     _OPERATIONS,
@@ -124,6 +124,14 @@ def watchers(seed: int) -> Plan:
     """
     plan = (moves if seed % 4 == 3 else transfers)(seed)
     return replace(plan, shape=replace(plan.shape, follows=True))
+
+
+def late_watchers(seed: int) -> Plan:
+    """Watchers fall behind the short logs of a timeline that seldom loses an item, and so get the newer items."""
+    plan, random = transfers(seed), stream(seed, "late watchers")
+    kinds = {"append": 10, "append_many": 5, "put": seed % 2 * 0.5, "delete": seed % 2 * 0.2, "page": 1}
+    shape = replace(plan.shape, follows=True)
+    return replace(plan, shape=shape, operations=_operations(random, shape, 80, kinds))
 
 
 def transfers(seed: int) -> Plan:
@@ -1394,6 +1402,7 @@ PLANS: dict[str, Planner] = {
     "feeds": feeds,
     "queues": queues,
     "watchers": watchers,
+    "late watchers": late_watchers,
     "crowds": crowds,
     "rivals": rivals,
     "doubts": doubts,

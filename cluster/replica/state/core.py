@@ -31,6 +31,7 @@ class Core(ReplicaState):
         self.trim_queue = TrimQueue(self, self.journal)
         self.held_versions = HeldVersions(self)
         self.bases = VersionBases({})  # as in the topology
+        self.cluster_version = 0  # likewise
         self.links_dropped = 0  # how often tombstones of system timelines were dropped
         self.sink_bounds = SinkBounds(self)
         self.expiry = Expiry(self, self.sink_bounds)

@@ -33,11 +33,12 @@ from timetier.cluster.large.collector import Collector
 from timetier.cluster.large.manifests import Stage, decode_manifest
 from timetier.cluster.large.upload import write_large
 from timetier.cluster.messages import APPEND, DELETE, ERASE, PUT, Message, Write
-from timetier.cluster.replica.writes.appends import append_id, unique_id
+from timetier.cluster.replica.writes.appends import unique_id
 from timetier.cluster.replica.writes.expired_writes import ExpiredWrites
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Script
 from timetier.cluster.scripting.health.speed_watch import SpeedWatch
+from timetier.cluster.timelines.appends import append_id
 from timetier.cluster.timelines.fences import NO_ITEM_KEY
 from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER
 from timetier.cluster.transport.single_calls import read_stored, write_one

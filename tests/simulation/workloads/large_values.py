@@ -23,11 +23,11 @@ from timetier.cluster.keys import bucket_of, item_key, parts_timeline, split_ite
 from timetier.cluster.large import reading, upload
 from timetier.cluster.large.collector import Collector
 from timetier.cluster.messages import PUT, Write
-from timetier.cluster.replica.writes.appends import append_id
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Script, Sleep
 from timetier.cluster.sink import large_values
 from timetier.cluster.timelines import heads
+from timetier.cluster.timelines.appends import append_id
 from timetier.cluster.timelines.heads import MANIFEST_TIMESTAMP
 from timetier.cluster.transport.pages import Page
 from timetier.cluster.transport.single_calls import write_one

@@ -29,7 +29,8 @@ from timetier.cluster.replica.state.hidden_spans import DescendingScan
 from timetier.cluster.replica.state.log_archive import LogArchive
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.replica.upkeep.maintenance import Maintenance
-from timetier.cluster.replica.writes.appends import append_id, id_behind
+from timetier.cluster.replica.writes.appends import id_behind
+from timetier.cluster.timelines.appends import append_id
 from timetier.cluster.timelines.deleted_spans import span_key
 
 LATER = 10**8  # not so far ahead that appends pass over it

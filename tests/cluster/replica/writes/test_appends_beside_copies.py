@@ -9,7 +9,8 @@ from timetier.cluster.keys import item_key, timestamp_floor
 from timetier.cluster.messages import APPEND, DELETE, ERASE, OK, PUT, WIPE, Write, Written
 from timetier.cluster.replica.state.log_archive import LogArchive
 from timetier.cluster.replica.state.settings import ReplicaSettings
-from timetier.cluster.replica.writes.appends import append_id, unique_id
+from timetier.cluster.replica.writes.appends import unique_id
+from timetier.cluster.timelines.appends import append_id
 from timetier.cluster.timelines.deleted_spans import span_key
 from timetier.cluster.timelines.request_stamps import KEYED
 

@@ -28,7 +28,8 @@ from timetier.cluster.messages import (
 )
 from timetier.cluster.replica.paxos.member import VOTING
 from timetier.cluster.replica.state.settings import ReplicaSettings
-from timetier.cluster.replica.writes.appends import UNIT_BYTES, append_id
+from timetier.cluster.replica.writes.appends import UNIT_BYTES
+from timetier.cluster.timelines.appends import append_id
 
 OWNERS = [key_of(f"owner{n}") for n in range(2)]
 
