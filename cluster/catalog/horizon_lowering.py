@@ -44,12 +44,12 @@ from ..scripting.clocks import cluster_time
 from ..scripting.effects import Script, Sleep, reason_of
 from ..scripting.replicas import OF_CLIENTS
 from ..scripting.view import View
+from ..timelines.erasures import ErasedOwner
 from ..timelines.fences import new_expiry_id
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import WriteRequest, read_items, write
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import erase_request
-from ..timelines.erasures import ErasedOwner
 from .erasure_records import find_records
 from .timeline_listing import ListedTimeline, list_timelines
 
@@ -193,6 +193,7 @@ class _Lowering:
         held = yield from self._write(holds, _versions_of(high))
         yield from self._await_all_replicas(held)
         overtaken = yield from self._delete_expired({bucket_of(system): high[system].horizon for system in held})
+        # Only the consumers of 0.9 read the former horizon.
         horizon, former = horizon_key(self._table), former_horizon_key(self._table)
         changes = {
             system: {horizon: self._goal.to, former: max(high[system].horizon, high[system].former)}

@@ -70,6 +70,7 @@ def _after_erasure(
     if not has_sweeps:
         return portion._replace(version=pages.versions[0], changes=[], missed_deletions=True, is_long=has_items)
     place = Place(portion.owner, timeline, portion.position, portion.done_us)
+    # The sweep ends at the erasure. Its "clear" has the key of the logged one, so it must stand for nothing later.
     if not (has_items and portion.position):
         return clearing(place, Sweep(erased, erased), has_items=has_items)
     sweep = Sweep(erased, erased, (all_times(erased, is_whole=True),))  # gaps, which spare what is done
