@@ -19,7 +19,7 @@ from ...cluster.placement.topology import Topology
 from ...cluster.status.actors import SERVING, SERVING_STATES, ActorStatus, NamedProcess
 from ...cluster.status.cluster import Alarm
 from ...cluster.status.cold import DiskStatus
-from ...cluster.status.consumers import LAG_ALARM_S
+from ...cluster.status.consumers import LAG_ALARM_S, LOSS_ALARM_S
 from ...cluster.status.gateways import GatewayStatus
 from ...cluster.status.nodes import NodeStatus
 from ...cluster.status.router import RouterStatus
@@ -241,10 +241,10 @@ def _shortages(reports: _Reports) -> _Alarms:
 
 def _consumers(reports: _Reports) -> _Alarms:
     for lag in reports.router.get("consumers", ()):
-        if lost := lag.get("lost_owners"):  # a Router of 0.9 does not count them
+        if (lost := lag.get("lost_owners")) and lag["lost_s"] < LOSS_ALARM_S:  # a Router of 0.9 does not count them
             yield (
                 f"consumer {lag['table']}/{lag['group']}",
-                f"changes of {count(lost, 'owner')} are no longer kept: it will get gaps in their place",
+                f"it has lost changes of {count(lost, 'owner')}, and gets gaps in their place",
             )
         if lag["lag_s"] >= LAG_ALARM_S:
             failing = f", {lag['failing']:,} failing" if lag["failing"] else ""

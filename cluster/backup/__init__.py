@@ -30,6 +30,7 @@ Start with `format.py`, then `take.py` or `restore.py`.
 | `destinations.py` | the folders that a cluster knows; notices one that has lost its backups |
 | `erasure_files.py`, `erasure_folders.py` | the records of erased owners in a folder, and how they get there |
 | `erased_names.py` | leaves the timelines of erased owners out of a backup |
+| `waiting_parts.py` | leaves out the large values that only wait for consumer groups (pure) |
 | `prune.py` | removes old backups, and the cold files that none needs |
 | `reader.py` | reads a backup and checks everything that it reads |
 | `choice.py`, `lineage.py` | which backup is meant in a folder of several clusters |

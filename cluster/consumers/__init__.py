@@ -17,6 +17,7 @@ Leases (`membership.py`) only keep workers out of each other's way. Progress res
 | `groups.py`, `membership.py`, `positions.py` | the stored state: the list of groups, the workers, and what is done |
 | `portions.py` | reads the changes of owners from the replicas |
 | `lag.py` | how far groups are behind |
+| `losses.py` | counts the owners for which a group has lost changes |
 | `waiting.py` | the changes that wait for groups, as the sink sees them: their large values, and purges |
 | `mending.py` | makes the stored state usable again after a loss was accepted |
 | `work_keys.py` | the idempotency keys of a group's work |

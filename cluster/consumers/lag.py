@@ -6,9 +6,10 @@ no worker, and believes none. Unless the first waiting change of every owner was
 
 from __future__ import annotations
 
-from ..catalog.erasure_records import find_records
+from contextlib import suppress
+
 from ..catalog.table_changes import earliest_of, read_changes
-from ..errors import TimeTierError, Unavailable
+from ..errors import OutcomeUnknown, TimeTierError, Unavailable
 from ..keys import decode_token, timestamp_floor
 from ..messages import TimelineChanges
 from ..scripting.bucket_ownership import despite_moves
@@ -16,11 +17,11 @@ from ..scripting.effects import Script
 from ..scripting.replicas import NotServed
 from ..scripting.view import View
 from ..status.consumers import GroupLag, unmeasured
-from ..timelines.erasures import ErasedOwner
 from ..timelines.version_bases import VersionBases
 from ..transport.spans import TimelineSpan, read_span
 from .group_calls import MOST_AT_ONCE, Noted
 from .groups import Group, list_groups
+from .losses import not_erased
 from .membership import Membership
 from .portions import later_spans, read_entries
 from .positions import OtherGeneration, Place
@@ -79,6 +80,7 @@ class _Measurement:
         self._base = VersionBases(view.routing.topology.version_bases).of_table(group.table.encode())
         self._since_us = float("inf")
         self._budget = MOST_OWNERS
+        self._lost: dict[Place, int] = {}  # the ends of the gaps whose losses are yet to be noted
 
     def run(self, written_us: int, bookmarks: Bookmarks) -> Script[None]:
         lag, membership, now_s = self._lag, self._membership, self._view.wall_s()
@@ -98,9 +100,21 @@ class _Measurement:
             lag["is_exact"] = not self._has_jump
         except Unavailable as error:
             lag["unknown"] = error.message
+        with suppress(Unavailable, OutcomeUnknown):  # the lag is known without it
+            yield from self._count_losses()
         if self._since_us <= membership.created_us:  # nothing has waited for the group before it existed
             self._since_us, lag["unknown"] = membership.created_us, ""
         lag["lag_s"] = round(max(0.0, self._view.wall_s() - self._since_us / 1e6), 3)
+
+    def _count_losses(self) -> Script[None]:
+        lag, lost, generation = self._lag, list(self._lost.items()), self._membership.generation
+        lag["lost_owners"] = lag["gap_owners"]
+        for start in range(0, len(lost), MOST_AT_ONCE):
+            yield from self._positions.note_losses(generation, dict(lost[start : start + MOST_AT_ONCE]))
+        noted, noted_us = yield from self._positions.losses()
+        lag["lost_owners"] = max(lag["gap_owners"], noted)
+        if noted and not lag["gap_owners"]:
+            lag["lost_s"] = round(abs(self._view.wall_s() - noted_us / 1e6), 3)
 
     def _follow(self, bookmarks: Bookmarks) -> Script[None]:
         view, table, generation = self._view, self._lag["table"].encode(), self._membership.generation
@@ -161,13 +175,9 @@ class _Measurement:
             self._lag["unknown"] = min(problems.values(), default=self._lag["unknown"])
             self._since_us = min([self._since_us, *(log.entries[0].written for log in found.values() if log.entries)])
             gaps = [(place, log) for place in places if (log := found.get(place.timeline)) and not log.entries]
-            erased = yield from find_records(
-                self._view, self._lag["table"], [at.owner for at, log in gaps if log.is_lost]
-            )
+            doubted = yield from not_erased(self._view, self._lag["table"], [at for at, log in gaps if log.is_lost])
             for place, log in gaps:
-                record = erased.get(place.owner)
-                is_erased = isinstance(record, ErasedOwner) and record.version > place.position
-                yield from self._look_at_items(place, log, may_be_lost=log.is_lost and not is_erased)
+                yield from self._look_at_items(place, log, may_be_lost=place in doubted)
             places = [place for place in places if place.timeline not in found and place.timeline not in problems]
 
     def _look_at_items(self, place: Place, gap: TimelineChanges, *, may_be_lost: bool) -> Script[None]:
@@ -179,7 +189,7 @@ class _Measurement:
             return
         first = max(place.position, self._base) + 1
         wanted, versions = range(first, max(first, gap.version if may_be_lost else 0) + 1), set[int]()
-        self._lag["lost_owners"] += may_be_lost  # until the items show otherwise, which may take too long
+        self._lag["gap_owners"] += may_be_lost  # until the items show otherwise, which may take too long
         self._spend(_SPAN_COST)
         for low, last in (yield from later_spans(self._view, place, self._behind[place.owner])):
             span = TimelineSpan(place.timeline, timestamp_floor(low), b"", oldest=True)
@@ -189,12 +199,14 @@ class _Measurement:
                 self._since_us = min([self._since_us, *written.values()])
                 versions.update(version for version in written if version in wanted)
                 if len(versions) == len(wanted):
-                    self._lag["lost_owners"] -= may_be_lost
+                    self._lag["gap_owners"] -= may_be_lost
                     return
                 self._spend(_SPAN_COST)
                 if page.next is None or (page.items and page.items[-1].timestamp > last):
                     break
                 span = span.beyond(decode_token(page.next) + b"\x00")
+        if may_be_lost:
+            self._lost[place] = gap.version
         if first not in versions:
             self._lag["unknown"] = (
                 "the first change that waits for an owner is no longer kept, and no item has its time"

@@ -69,7 +69,7 @@ class OwnerBeyondLog(NamedTuple):
     """An owner whose changes come from its items, up to the version `last` at most.
 
     `sweep`: None if nothing was deleted. `must_clear`: its "clear" has not been handed out. Without `knows_deletions`
-    the caller has no sweeps.
+    the caller has no sweeps. `is_lost`: see `TimelineChanges`.
     """
 
     place: Place
@@ -77,6 +77,7 @@ class OwnerBeyondLog(NamedTuple):
     sweep: Sweep | None = None
     must_clear: bool = False
     knows_deletions: bool = True
+    is_lost: bool = False
 
 
 def read_portions(
@@ -117,7 +118,7 @@ def _beyond(place: Place, log: TimelineChanges, asked: Wanted) -> OwnerBeyondLog
         return OwnerBeyondLog(place, knows_deletions=False)
     summary = DeletionSummary.decode(log.deletions)
     sweep = new_sweep(summary, place.position, was_tried=asked.was_tried)
-    return OwnerBeyondLog(place, summary.through, sweep, must_clear=bool(sweep and sweep.cleared))
+    return OwnerBeyondLog(place, summary.through, sweep, must_clear=bool(sweep and sweep.cleared), is_lost=log.is_lost)
 
 
 def _knowledge(log: TimelineChanges) -> tuple[bool, bool, int, int, int, bool]:

@@ -1,9 +1,11 @@
 """What a group has done: the positions and pending entries of its owners. *Pure* (scripts, see `effects.py`).
 
-Each partition has an internal timeline with three kinds of items:
+Each partition has an internal timeline with these items. A reset or removal of the group deletes them.
 
 | timestamp | id | value |
 |---|---|---|
+| 3 | digest of an owner | the last version of a gap in which it has lost changes |
+| 3 | | the number of these owners |
 | 2 | | `PartitionRecord`: the generation of the group to which the other items belong |
 | 1 | digest of an owner | its position: the version up to which all its changes are done |
 | 0 | digest of an owner | `PendingEntry`: the owner is behind, although the cursor may have passed it |
@@ -14,17 +16,17 @@ was replaced, and no position goes back. Only pending entries have names of owne
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import reduce
 from itertools import starmap
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
 
 from ..catalog.table_changes import FoundChanges
 from ..errors import TimeTierError, VersionConflict
 from ..keys import MAX_BATCH_ITEMS, item_key, timeline_key, timestamp_floor
-from ..messages import DELETE, PUT, WIPE
+from ..messages import DELETE, KEPT_CHANGES, PUT, WIPE
 from ..scripting.bucket_ownership import shared_timeout_s
 from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
@@ -38,7 +40,8 @@ from .group_calls import MOST_AT_ONCE, Noted, NotesPage, NotesPlace, Progress, r
 
 STATE_TABLE = b"_consumers"
 _PENDING, POSITION, RECORD = range(3)
-_RECORD_KEY = item_key(RECORD)
+_LOST: Annotated[int, KEPT_CHANGES] = 3
+_RECORD_KEY, _LOST_KEY = item_key(RECORD), item_key(_LOST)
 _PENDING_A_PARTITION = 150  # in one page
 
 _Mutation = tuple[int, bytes, bytes]  # kind, item key, value
@@ -213,6 +216,13 @@ class Positions:
             places = page.rest
         return found
 
+    def losses(self) -> Script[tuple[int, int]]:
+        """Return for how many owners the group has lost changes, and when the last loss was noted."""
+        timelines = self.timelines[: self.count]
+        found = yield from read_stored(self._view, timelines, [_LOST_KEY] * len(timelines), self._timeout_s)
+        items = [item for item in found.items if item]
+        return sum(int.from_bytes(item.value) for item in items), max((item.written_us for item in items), default=0)
+
     def _noted(self, pending: PendingEntry) -> Noted:
         now_s = self._view.wall_s()
         held_s = max(0.001, now_s - pending.taken_us / 1e6) if pending.taken_us else 0.0
@@ -258,6 +268,31 @@ class Positions:
         if others:
             yield from self.save(generation, list(starmap(Progress, others.items())), is_skip=True)
             states[:] = yield from self.states(range(self.count))
+
+    def note_losses(self, generation: str, gaps: Mapping[Place, int]) -> Script[None]:
+        """Record that changes are lost after some positions, each up to a version. Raises OtherGeneration."""
+        places, conflicts = list(gaps), 0
+        while places:
+            partitions = sorted({partition_of(place.timeline) for place in places})
+            states = dict(zip(partitions, (yield from self.states(partitions)), strict=True))
+            if any(state.record is None or state.record.generation != generation for state in states.values()):
+                raise OtherGeneration
+            asked = [partition_of(place.timeline) for place in places] + partitions
+            keys = [item_key(_LOST, digest_of(place.owner)) for place in places] + [_LOST_KEY] * len(partitions)
+            found = yield from read_stored(self._view, [self.timelines[at] for at in asked], keys, self._timeout_s)
+            numbers = [int.from_bytes(item.value) if item else 0 for item in found.items]
+            counts = dict(zip(partitions, numbers[len(places) :], strict=True))
+            mutations: dict[int, list[_Mutation]] = {}
+            for place, partition, key, noted in zip(places, asked, keys, numbers, strict=False):
+                if noted <= place.position:  # else this gap is known
+                    counts[partition] += not noted
+                    mutations.setdefault(partition, []).append((PUT, key, gaps[place].to_bytes(8)))
+            failed = yield from self._write(
+                {at: (states[at], [*its, (PUT, _LOST_KEY, counts[at].to_bytes(8))]) for at, its in mutations.items()}
+            )
+            places = [place for place in places if partition_of(place.timeline) in failed]
+            if failed and (conflicts := conflicts + 1) > 1:
+                yield Sleep(self._view.back_off_s(conflicts))
 
     def end_pauses(self, generation: str, owners: list[bytes]) -> Script[None]:
         """Let the last failures of some owners lie long ago. Raises OtherGeneration."""

@@ -48,7 +48,7 @@ def waiting_heads(view: View, timeline: bytes, from_us: int) -> Script[dict[Head
         raise record
     if record is not None and record.version <= last:
         position = max(position, record.version)
-    since_us, heads = max(from_us, min(place.since_us for place in places)), {}
+    since_us, heads = max(from_us, min(place.since_us for place in places)), dict[Head, int]()
     while position < last:
         logs, unread = yield from read_entries(view, [Place(owner, timeline, position, since_us=since_us)])
         if (log := logs.get(timeline)) is None:
@@ -85,6 +85,6 @@ def await_running_groups(view: View) -> Script[bool]:
 
 
 def lost_owners(view: View) -> Script[dict[str, int]]:
-    """Return by "table/group" for how many owners it has lost changes, if for any. Raises the error of listing them."""
+    """Return by "table/group" how many owners will get gaps for lost changes, if any. Raises like `measure_groups`."""
     groups = yield from measure_groups(view)
-    return {f"{lag['table']}/{lag['group']}": lag["lost_owners"] for lag in groups if lag["lost_owners"]}
+    return {f"{lag['table']}/{lag['group']}": lag["gap_owners"] for lag in groups if lag["gap_owners"]}

@@ -255,11 +255,8 @@ class Collector:
             settled.append((yield from self._settle(timeline, manifest)))
         in_use = yield from self._in_use(main, settled)
         in_use |= yield from self._popped(timeline, sorted(_values_of(settled) - in_use))
-        if self._waiting and (now_us := self._consumed.get(table_in(main))) and (gone := _values_of(settled) - in_use):
-            for head, written_us in (yield from self._waiting(main, now_us)).items():
-                if (head.upload, head.first) in gone:
-                    in_use.add((head.upload, head.first))
-                    self._first_kept_us = min(self._first_kept_us, written_us)
+        waiting = yield from self._awaited(main, _values_of(settled) - in_use)
+        in_use |= waiting
         garbage = []
         for manifest in settled:
             kept, dead = list[UploadedValue](), list[int]()
@@ -268,8 +265,9 @@ class Collector:
                     kept.append(value)
                 else:
                     dead += range(value.first, value.first + value.parts)
-            if len(kept) < len(manifest.values):
-                garbage.append((replace(manifest, values=tuple(kept)), dead))
+            firsts = tuple(value.first for value in kept if (manifest.upload, value.first) in waiting)
+            if (rest := replace(manifest, values=tuple(kept), waiting=firsts)) != manifest:
+                garbage.append((rest, dead))
         for rest, dead in garbage:
             yield from self._delete(timeline, rest, dead)
 
@@ -301,6 +299,15 @@ class Collector:
                     popped.add(value)
                     self._first_kept_us = min(self._first_kept_us, note.written_us)
         return popped
+
+    def _awaited(self, main: bytes, absent: set[_ValueName]) -> Script[set[_ValueName]]:
+        """Return those of some values that a consumer group has yet to get."""
+        if not (absent and self._waiting and (now_us := self._consumed.get(table_in(main)))):
+            return set()
+        times = {(head.upload, head.first): at_us for head, at_us in (yield from self._waiting(main, now_us)).items()}
+        awaited = absent & times.keys()
+        self._first_kept_us = min([self._first_kept_us, *(times[value] for value in awaited)])
+        return awaited
 
     def _delete(self, timeline: bytes, rest: Manifest, numbers: Sequence[int]) -> Script[None]:
         for request in rest.deletions(timeline, numbers):

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from enum import IntEnum
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
 
 from ..keys import item_key
-from ..messages import DELETE, PUT
+from ..messages import DELETE, KEPT_CHANGES, PUT
 from ..timelines.fences import NO_ITEM_KEY
 from ..timelines.heads import MANIFEST_TIMESTAMP, part_key
 from ..transport.write_requests import WriteRequest
@@ -50,14 +50,18 @@ class UploadedValue(NamedTuple):
         return self.key not in (UNKNOWN_PLACE, NO_ITEM_KEY)
 
 
-class Manifest(msgspec.Struct, frozen=True, array_like=True):
-    """`parts`: how many were written. `values`: once it is sealed, those whose parts are not yet deleted."""
+class Manifest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """`parts`: how many were written. `values`: once it is sealed, those whose parts are not yet deleted.
+
+    `waiting`: the first parts of those among them that are only kept for consumer groups. Backups leave these out.
+    """
 
     upload: bytes
     timestamp: int
     stage: Stage
     parts: int
     values: tuple[UploadedValue, ...] = ()
+    waiting: Annotated[tuple[int, ...], KEPT_CHANGES] = ()
 
     @property
     def key(self) -> bytes:

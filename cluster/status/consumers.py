@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import NotRequired, TypedDict
 
 LAG_ALARM_S = 600.0
+LOSS_ALARM_S = 86_400.0  # for how long lost changes are an alarm, once the group has had its gaps
 
 
 class FailingOwner(TypedDict):
@@ -30,7 +31,9 @@ class GroupLag(TypedDict):
     versions: int  # that wait, over all owners
     lag_s: float  # for how long the oldest of them has waited; only a lower bound if it is `unknown`
     is_exact: bool  # False if the counts are lower bounds
-    lost_owners: int  # that are behind, and for which some changes are no longer kept: they get gaps
+    lost_owners: int  # for which it has lost changes since it was created or reset
+    gap_owners: int  # those of them that have yet to get gaps in their place
+    lost_s: float  # if there are none of these, how long ago the last loss was seen
     failing: int  # owners whose last work has failed
     failing_owners: list[FailingOwner]  # those with the most failures
     held_owners: list[HeldOwner]  # those held for longest
@@ -49,6 +52,8 @@ def unmeasured(table: str, group: str) -> GroupLag:
         lag_s=0.0,
         is_exact=False,
         lost_owners=0,
+        gap_owners=0,
+        lost_s=0.0,
         failing=0,
         failing_owners=[],
         held_owners=[],

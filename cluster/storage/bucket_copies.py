@@ -28,6 +28,7 @@ from ..messages import (
     Fetch,
     Message,
     MovingList,
+    State,
     Value,
     pack_u32,
     unpack_i64,
@@ -78,6 +79,14 @@ class _Race:
             return False
         self._laps[answer.timeline] = answer.chosen, answer.chosen - reached
         return answer.chosen - reached >= length and not is_system(answer.timeline)  # states may wait for its links
+
+    def is_chased(self, answer: Entries | State) -> bool:
+        """Return whether an answer has what comes before a state, and was written since the first lap began.
+
+        No lap ends before that state. So this is not throttled, or the copy might never gain on the writers.
+        """
+        earlier = answer.receipts if isinstance(answer, State) else None
+        return earlier is not None and earlier.more and earlier.after >= self._versions.get(answer.timeline, math.inf)
 
 
 def _next_turn(nbytes: int) -> Script[None]:
@@ -253,7 +262,7 @@ class BucketCopy:
             following = self._step(lambda replica, a=answer: replica.handover.take(a, self._clock(), node))  # type: ignore[misc]
             lost = {one.timeline for one in answer.messages if isinstance(one, Entries) and race.is_lost(one)}
             queue.extend(fetch for fetch in following if fetch.timeline not in lost)
-            yield from self._pause(sum(map(weight, answer.messages)))
+            yield from self._pause(sum(weight(one) for one in answer.messages if not race.is_chased(one)))
             if not answered:
                 yield Sleep(POLL_S)
 

@@ -206,9 +206,18 @@ def consumers(seed: int) -> Plan:
     planners: list[Planner] = [sinks, moves, losses, all_with_a_wrong_clock, transfers, erasures, retention]
     plan = planners[seed % len(planners)](seed)
     keep_s = stream(seed, "journals").choice([0.3, 1.0, plan.shape.log_keep_s])
-    changes_s, stay_away = stream(seed, "changes").choice([(0.05, False), (1.0, False), (0.0, False), (0.0, True)])
-    shape = replace(plan.shape, has_consumers=True, follows=False, log_keep_s=keep_s)
-    return replace(plan, shape=replace(shape, changes_for_s=changes_s, workers_stay_away=stay_away))
+    changes_s = stream(seed, "changes").choice([0.05, 1.0, 0.0, 0.0])
+    shape = replace(plan.shape, has_consumers=True, follows=False, log_keep_s=keep_s, changes_for_s=changes_s)
+    return replace(plan, shape=shape)
+
+
+def absent_workers(seed: int) -> Plan:
+    """A group exists before the first write, and its workers come three days after the last. It must get them all."""
+    planners: list[Planner] = [transfers, sinks, moves, losses, erasures, keep_last]
+    plan, keep_s = planners[seed % len(planners)](seed), stream(seed, "journals").choice([0.3, 1.0])
+    shape = replace(plan.shape, has_consumers=True, workers_stay_away=True, follows=False, log_keep_s=keep_s)
+    faults = [fault for fault in plan.faults if fault.kind not in ("full disk", "set clock")]
+    return replace(plan, shape=replace(shape, retention_us=0, exact_clocks=True), faults=faults)
 
 
 def held_keys(seed: int) -> Plan:
@@ -1423,6 +1432,7 @@ PLANS: dict[str, Planner] = {
     "reused keys": reused_keys,
     "indexer": indexer,
     "consumers": consumers,
+    "absent workers": absent_workers,
     "held keys": held_keys,
     "turns": turns,
     "batches": batches,

@@ -177,6 +177,7 @@ class Faults:
         name = f"sink-{fault.number}"
         purge = stream(self._world.plan.seed, f"{name} purges").random() < PURGE_SHARE
         purge &= not self._world.plan.shape.stays_down  # it would be killed while it waits
+        purge &= not self._world.plan.shape.workers_stay_away  # it would drop what they have to get
         self._workload.jobs.run_sink(name, fault.lasts_s or PURGE_S * purge, purge=purge, stall_s=fault.amount)
 
     def _back_up(self, fault: Fault) -> None:

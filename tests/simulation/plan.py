@@ -84,7 +84,7 @@ class Shape:
     reuses_keys: bool = False  # and their keys come back with another version, or with other content
     keys_for_s: float = 0.0  # if not 0, so short that only holds keep the keys of a group's work
     changes_for_s: float = 0.0  # if not 0, so short that a group's changes end within the run, and it gets gaps
-    workers_stay_away: bool = False  # from their first deaths until the clients are done
+    workers_stay_away: bool = False  # once the group exists, until days after the clients are done
     has_large_values: bool = False  # see `workloads/large_values.py`
     large_values_meet: str = ""  # "backups"; or "resets" of a horizon, and then they are in `RESET_TABLE`
     has_bad_blocks: bool = False

@@ -45,7 +45,7 @@ from .mixed_world import MixedWorld
 from .plan import BUCKETS, LONG_KEEP_S, TABLE, Plan, stream
 from .restored_world import RestoredWorld
 from .trace import TraceLog
-from .workloads.consumers import IN_ORDER, tighten_consumers
+from .workloads.consumers import IN_ORDER, create_group, tighten_consumers
 from .workloads.large_values import LargeValueUsers, shrink_parts
 from .workloads.loss_operator import LossOperator
 from .workloads.twin import contest
@@ -61,6 +61,7 @@ SETTLE_S = 60.0
 AUDIT_S = 60.0
 HEAL_S = 25.0
 CATCH_UP_S = 30.0  # until watchers have caught up after the last fault
+AWAY_US = 3 * 86_400_000_000  # for which workers stay away
 KEPT_S = 20.0  # until the changes have gone that were kept for a second; clocks differ by up to ten
 NEWS_S = 0.5  # until all nodes know a new topology
 LAST_SINKS = 6
@@ -228,6 +229,10 @@ class _Run:
         if self.plan.shape.cold_url:
             workload.jobs.claim("up")
             world.loop.run(lambda: not workload.jobs.running, START_S)
+        if self.plan.shape.workers_stay_away:
+            life = world.new_life("founder", stream(self.plan.seed, "founder"))
+            world.loop.run(world.loop.spawn(life, create_group(world, life)).done, START_S)
+            world.end_life(life)
         began = world.loop.now
         workload.begin()
         if self.plan.shape.has_large_values:
@@ -359,6 +364,9 @@ class _Run:
         world, consumers = self.world, self.workload.consumers
         if consumers is None:
             return
+        if self.plan.shape.workers_stay_away:
+            world.machine_skew_us = [skew_us + AWAY_US for skew_us in world.machine_skew_us]
+            world.loop.run(self._given_up, 4 * NEWS_S)
         consumers.calm_down()
         if not world.loop.run(lambda: self._given_up() or not consumers.behind(), CATCH_UP_S):
             self.report(IN_ORDER, consumers.behind())

@@ -21,6 +21,7 @@ from ...consumers.group_calls import (
     unreadable,
 )
 from ...consumers.groups import Group
+from ...consumers.losses import note_evident_losses
 from ...consumers.portions import (
     PORTION_BYTES,
     OwnerBeyondLog,
@@ -97,6 +98,7 @@ class DirectGroup:
             portions, beyond = await self._run(read_portions(self._store.view, behind, wanted))
             if beyond:
                 portions += await self._beyond_logs(beyond, PORTION_BYTES - sum(map(bytes_of, portions)), is_urgent)
+                await self._run(note_evident_losses(self._store.view, self._group, generation, beyond, portions))
             current += await self._whole_portions(portions, is_urgent)
         group, has_sweeps = self._group, all(asked.sweep is not None for asked in owners)
         return await self._run(

@@ -115,15 +115,25 @@ class KeptChanges:
         return bool(self._tables) and table_in(timeline) in self._tables
 
     def young_times(self) -> range:
-        """Return the times of the entries that are kept now. A clock that was far ahead must keep none for good."""
+        """Return the times of the entries that are kept now.
+
+        It goes by the clocks even after a jump that nobody has confirmed: that may have been a long stop, and erasure
+        comes first. For the same reason, a clock that was ahead adds only half of the time.
+        """
         now_us, keep_us = self._core.wall_us(), int(self._core.settings.changes_for_s * 1e6)
-        return range(now_us - keep_us, now_us + keep_us)
+        return range(now_us - keep_us, now_us + keep_us // 2)
 
     # ---- writing
 
-    def keep(self, timeline: Timeline, floor: int) -> None:
-        """Keep the entries up to a version that is about to be the floor. It reads, and so commits what is pending."""
+    def keep(self, timeline: Timeline, floor: int, at_hand: Sequence[WatchedEntry] = ()) -> None:
+        """Keep the entries up to a version that is about to be the floor. It may read, and so commit what is pending.
+
+        `at_hand`: those of them that the caller has read anyway.
+        """
         if floor > timeline.floor and self.covers(timeline.key) and not self.lacks_room:
+            if len(at_hand) == floor - timeline.floor:
+                self._put(timeline.key, iter(at_hand))
+                return
             last = self._core.engine.get(log_key(timeline.key, floor))
             if last is None or decode_record(last).written >= self.young_times().start:  # not so if its items sink
                 self._put(timeline.key, self._logged(timeline.key, timeline.floor, floor))

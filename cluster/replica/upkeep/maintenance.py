@@ -38,11 +38,12 @@ from ...keys import (
     timeline_hash,
     timestamp_floor,
 )
-from ...messages import DELETE, NO_BALLOT
+from ...messages import DELETE, NO_BALLOT, WatchedEntry
 from ...timelines.request_stamps import last_stamp
 from ..paxos.acceptor import Acceptor
 from ..state.core import Core
 from ..state.engine import NAME, Engine
+from ..state.kept_changes import entry_of
 from ..state.link_index import NO_ENTRY, LinkIndex
 from ..state.loops import is_newest
 from ..state.needs import ScanNeeds
@@ -457,10 +458,10 @@ class Maintenance:
         engine, key = self.core.engine, timeline.key
         # All reads come first: each one would commit what is pending, and a crash between two commits would leave a log
         # with a gap, which looks like a shorter log.
-        superseded = _SupersededRows(engine, key)
-        records, first_kept = self._next_to_trim(timeline, first_kept, superseded)
+        superseded, entries = _SupersededRows(engine, key), list[WatchedEntry]()
+        records, first_kept = self._next_to_trim(timeline, first_kept, superseded, entries)
         floor = max(timeline.floor, first_kept - 1, superseded.floor)
-        self.core.kept.keep(timeline, floor)
+        self.core.kept.keep(timeline, floor, entries)
         self.core.is_half_written = True
         self.core.archive.add(timeline, list(records.values()), first_kept - 1)
         timeline.deletions = with_records(
@@ -484,10 +485,13 @@ class Maintenance:
         return first_kept
 
     def _next_to_trim(
-        self, timeline: Timeline, first_kept: int, superseded: _SupersededRows
+        self, timeline: Timeline, first_kept: int, superseded: _SupersededRows, entries: list[WatchedEntry]
     ) -> tuple[dict[bytes, Record], int]:
-        """Return the records that one call takes, and the entry after them. Find the rows that they supersede."""
-        key, settings = timeline.key, self.core.settings
+        """Return the records that one call takes, and the entry after them. Find the rows that they supersede.
+
+        Add to `entries` what consumer groups need of them: reading that again would make their writes much dearer.
+        """
+        key, settings, is_consumed = timeline.key, self.core.settings, self.core.kept.covers(timeline.key)
         brought = min(timeline.open_bytes // _LEAST_ITEM_BYTES, settings.entry_items)
         room, most_bytes = max(TRIM_ITEMS, 2 * brought), TRIM_SLICES * max(settings.slice_bytes, timeline.open_bytes)
         records: dict[bytes, Record] = {}
@@ -495,14 +499,17 @@ class Maintenance:
             entry, record = log_entry(name), decode_record(encoded)
             if room <= 0:
                 return records, entry
-            items = keys_with_rows(record.kinds, record.keys)
+            items, rows = keys_with_rows(record.kinds, record.keys), []
             for at in range(self._half_trimmed.pop(name, 0), len(items)):
                 if superseded.read_bytes >= most_bytes:  # one small entry may delete a thousand large rows
                     self._half_trimmed[name] = at
                     if len(self._half_trimmed) > MAX_IN_MEMORY:
                         del self._half_trimmed[next(iter(self._half_trimmed))]
                     return records, entry
-                superseded.add(items[at], entry)
+                rows.append(superseded.add(items[at], entry))
+            is_whole = is_consumed and entry > timeline.floor and record.keys and len(rows) == len(items)
+            if is_whole and (whole := entry_of(entry, record, rows)):
+                entries.append(whole)
             records[name] = record
             room -= len(record.keys)
         return records, first_kept
@@ -521,16 +528,18 @@ class _SupersededRows:
         self._prefix = rows_prefix(key)
         self._newest: dict[bytes, bytes] = {}  # by item
 
-    def add(self, item: bytes, entry: int) -> None:
-        """Add the rows that an item of an entry supersedes. Entries come in order."""
+    def add(self, item: bytes, entry: int) -> bytes | None:
+        """Add the rows that an item of an entry supersedes, and return its own. Entries come in order."""
         prefix, self.floor = self._prefix + item, entry
         low = self._newest[item] + b"\x00" if item in self._newest else prefix
+        name = row = b""
         for name, row in self._engine.scan(low, prefix + (entry + 1).to_bytes(VERSION_BYTES, "big")):
             self.read_bytes += len(row)
             if len(name) == len(prefix) + VERSION_BYTES:
                 if item in self._newest:
                     self.names.append(self._newest[item])
                 self._newest[item] = name
+        return row if name == prefix + entry.to_bytes(VERSION_BYTES, "big") else None
 
 
 class _EvictableRows:

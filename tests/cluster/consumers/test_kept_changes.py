@@ -138,7 +138,7 @@ def test_no_gap_is_accepted_on_the_word_of_one_replica(tmp_path):
         await put_each(cluster, "a", b"1", b"2")
         await pass_time(cluster)
         cluster.storage[cluster.names[0]]._life.replica.core.engine.delete_range(KEPT, end_of(KEPT))
-        refusals = []
+        refusals = list[str]()
 
         def intercept(node, message):
             if node != cluster.names[0] and isinstance(message, AskEntries) and len(refusals) < 2:
@@ -232,7 +232,7 @@ def test_an_erased_owners_changes_are_not_handed_out_although_they_are_still_kep
 
 def test_a_purge_waits_for_a_running_group_but_not_for_one_that_is_stuck_or_away(tmp_path):
     async def main(cluster):
-        view, loop, told = cluster.store.view, asyncio.get_running_loop(), []
+        view, loop, told = cluster.store.view, asyncio.get_running_loop(), list[bytes]()
         view.wall_s = lambda: cluster.now_us() / 1e6
         await drain(cluster)
         await put_each(cluster, "a", b"1", b"2", b"3")

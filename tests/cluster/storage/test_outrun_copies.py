@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 from groups.scripted_group import ALICE
-from timetier.cluster.messages import NO_BALLOT, NO_LIFE, CopiedEntries, Entries, Fetch, Value
+from timetier.cluster.messages import NO_BALLOT, NO_LIFE, CopiedEntries, CopiedReceipts, Entries, Fetch, State, Value
 from timetier.cluster.scripting.effects import Sleep
 from timetier.cluster.storage.bucket_copies import BucketCopy
 
@@ -31,3 +31,26 @@ def test_a_round_ends_however_fast_a_timeline_is_written(written):
         assert isinstance(pause, Sleep)
         reached += len(values)
     assert reached >= LISTED and (reached == chosen) == (written < SENT)
+
+
+def test_a_throttled_copy_gains_on_the_kept_changes_of_a_timeline_that_is_written_faster():
+    chosen, reached, throttled = LISTED, 0, 0
+
+    def pause(nbytes):
+        nonlocal chosen, throttled
+        chosen, throttled = chosen + (2 * SENT if nbytes else 1), throttled + bool(nbytes)
+        yield Sleep(0)
+
+    def take_piece(answer, _now, _node):
+        return [Fetch(ALICE, 1)] if answer.messages[0].receipts.more else []
+
+    replica = SimpleNamespace(handover=SimpleNamespace(take=take_piece))
+    copy = BucketCopy(lambda work: work(replica), lambda: 0.0, {}, {}, pause)
+    script = copy._fetch("old", [Fetch(ALICE, 1)], {ALICE: LISTED})
+    while next(script, None):
+        assert chosen < 100 * LISTED, "it never ends"
+        piece = State(ALICE, chosen, NO_BALLOT, NO_LIFE, 0, 0, [], b"", b"", [], [])
+        piece.receipts = CopiedReceipts(reached, more=reached + SENT < chosen)
+        script.send([CopiedEntries([piece])])
+        reached += SENT
+    assert throttled > LISTED // SENT, "what was there before is throttled, and so is the state"

@@ -97,6 +97,7 @@ BUGS = [
         "a replaced value is dropped with the log",
         "entries are kept before the floor rises",
         Edit("KeptChanges.keep", "floor > timeline.floor and", "floor > timeline.floor + 1 and"),
+        plans="absent workers",
     ),
     _bug(
         "a whole state comes without the changes that it skips",

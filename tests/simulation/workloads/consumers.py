@@ -41,6 +41,12 @@ ONE_EFFECT = "a write with a OnceKey is applied once"
 WORKERS = 3
 
 
+async def create_group(world: World, life: Life) -> None:
+    """Join the group and leave it."""
+    async with world.connect(life, stream(world.plan.seed, "founding")).table(TABLE).consume("g"):
+        pass
+
+
 class _Logged(list[Any]):
     """Changes that come from a log. Nothing else tells them from items that are read beyond it."""
 
@@ -92,17 +98,13 @@ class SimConsumers:
 
     def _begin(self) -> None:
         world = self._world
-        for number in range(WORKERS):
+        for number in range(0 if world.plan.shape.workers_stay_away else WORKERS):
             world.later(self._random.uniform(0.0, 0.7 * world.plan.shape.duration_s), self._disturber(number))
 
     def _disturber(self, number: int) -> Any:
         def disturb() -> None:
             world, random, life = self._world, self._random, self._lives.get(number)
             if self._is_calm:
-                return
-            if world.plan.shape.workers_stay_away and self.changes:
-                if life is not None:
-                    world.end_life(self._lives.pop(number))
                 return
             if life is not None and life.paused:
                 world.loop.resume(life)

@@ -1,0 +1,47 @@
+"""Counts the owners for which a group has lost changes. *Pure* (scripts, see `effects.py`).
+
+A gap has lost nothing if each of its versions still has an item. Once the position has passed it, nobody can tell. So a
+loss is noted with the positions by whoever sees it first: a measurement of the lag, or a worker that is about to get
+the gap. That one reads nothing for it, and so can't see the replaced items of a long timeline.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from ..catalog.erasure_records import find_records
+from ..errors import OutcomeUnknown, Unavailable
+from ..scripting.effects import Script
+from ..scripting.view import View
+from ..timelines.erasures import ErasedOwner
+from .group_calls import OwnerChanges
+from .groups import Group
+from .portions import OwnerBeyondLog
+from .positions import Place
+
+
+def not_erased(view: View, table: str, places: Sequence[Place]) -> Script[set[Place]]:
+    """Return the places whose owners were not erased since: an erasure is no loss."""
+    records = yield from find_records(view, table, [place.owner for place in places])
+    erased = {owner: record.version for owner, record in records.items() if isinstance(record, ErasedOwner)}
+    return {place for place in places if erased.get(place.owner, 0) <= place.position}
+
+
+def note_evident_losses(
+    view: View, group: Group, generation: str, owners: Sequence[OwnerBeyondLog], portions: Sequence[OwnerChanges]
+) -> Script[None]:
+    """Note the losses that the portions of some owners show. Raises OtherGeneration."""
+    found = {portion.owner: portion for portion in portions}
+    gaps = {one.place: one.last for one in owners if one.is_lost and _shows_loss(one, found.get(one.place.owner))}
+    with suppress(Unavailable, OutcomeUnknown):  # a figure must hold up no work
+        if gaps and (lost := (yield from not_erased(view, group.table, list(gaps)))):
+            yield from group.positions.note_losses(generation, {at: last for at, last in gaps.items() if at in lost})
+
+
+def _shows_loss(owner: OwnerBeyondLog, portion: OwnerChanges | None) -> bool:
+    if sweep := owner.sweep:  # its spans may also be of later deletions, which still wait
+        return bool(sweep.cleared) or any(span.version <= sweep.through for span in sweep.spans)
+    if portion is None or portion.problem or portion.is_long:
+        return False
+    return len({change.version for change in portion.changes}) < portion.version - portion.position
