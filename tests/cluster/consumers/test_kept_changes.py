@@ -4,11 +4,19 @@ import asyncio
 import pickle
 from collections import defaultdict
 from dataclasses import replace
+from typing import Any
 
 import pytest
-from clusters.clocked_cluster import play
+from clusters.clocked_cluster import HEARD_S, play
+from clusters.scripted_cluster import QUICK
 from clusters.storage_cluster import DAY_US
 from clusters.three_tiers import NOW_US, SINK
+from support.seeds import seeded
+from timetier.actors.monitoring.alarms import alarms_of
+from timetier.cluster.backup.reader import find_backup
+from timetier.cluster.backup.restore import restore_backup
+from timetier.cluster.backup.take import take_backup
+from timetier.cluster.backup.target import Target
 from timetier.cluster.consumers.groups import Group
 from timetier.cluster.consumers.lag import measure_groups
 from timetier.cluster.consumers.waiting import STUCK_S, await_running_groups, lost_owners
@@ -307,6 +315,93 @@ def test_groups_of_the_previous_release_get_kept_changes_once_the_upgrade_is_fin
         assert await drain(cluster) == {"a": [b"3", b"4"]}
 
     play(tmp_path, main)
+
+
+def test_a_kept_value_goes_to_no_watch_and_no_backup(tmp_path):
+    target, small, large = Target.of(str(tmp_path / "backups")), seeded.randbytes(32), seeded.randbytes(PART_BYTES + 32)
+
+    async def first(cluster):
+        await drain(cluster)
+        for value in (small, large, LARGE):
+            await cluster.table.put("a", NOW_US, value)
+        await pass_time(cluster)
+        assert (await cluster.sink(erase_within_s=WITHIN_S)).deleted_parts == 0
+        async with cluster.table.watch("a", after=0) as changes:
+            assert [(await anext(changes)).value for _ in range(2)] == [b"", LARGE]
+        await take_backup(cluster.store.view, cluster.client, target, "one")
+        assert await drain(cluster) == {"a": [small, large, LARGE]}
+
+    async def second(cluster):
+        backup = find_backup(target, "one")
+        await restore_backup(cluster.store.view, cluster.client, cluster, target, backup, settings=QUICK)
+        await asyncio.sleep(1)
+        (service,) = cluster.storage.values()
+        rows = b"".join(row for _, row in service._life.engine.scan(b"", b"\xff"))
+        assert small not in rows and large[:32] not in rows and large[-32:] not in rows
+        assert await drain(cluster) == {"a": [LARGE]}
+        assert not (await cluster.sink(erase_within_s=WITHIN_S)).errors
+
+    play(tmp_path / "first", first, replicas=1)
+    play(tmp_path / "second", second, replicas=1)
+
+
+def test_a_loss_is_still_counted_when_the_group_has_had_its_gaps(tmp_path):
+    async def main(cluster):
+        async def shown():
+            (lag,) = await cluster.run(measure_groups(cluster.store.view))
+            router: Any = {"node": "router", "state": "serving", "consumers": [lag]}
+            has_alarm = any("has lost changes" in alarm["alarm"] for alarm in alarms_of(router, []))
+            return lag["lost_owners"], lag["gap_owners"], has_alarm
+
+        table, cluster.store.view.wall_s = cluster.table, lambda: cluster.now_us() / 1e6
+        await drain(cluster)
+        for owner in ("replaced", "deleted", "erased", "appended"):
+            await put_each(cluster, owner, b"1")
+        await put_each(cluster, "replaced", b"2")
+        await table.delete("deleted", OLD)
+        await cluster.store.erase_owner("erased")
+        await pass_time(cluster, days=4)
+        await drain(cluster)  # before anybody has looked
+        assert await shown() == (2, 0, True)
+        await pass_time(cluster, days=1.1)
+        assert await shown() == (2, 0, False)
+        await table.put_many([("long", OLD + at, b"") for at in range(1, 150)])
+        for owner in ("replaced", "long"):
+            await put_each(cluster, owner, b"3", b"4")
+        await pass_time(cluster, days=4)
+        assert await shown() == (3, 2, True)
+        await drain(cluster)
+        assert await shown() == (3, 0, True)
+        await cluster.run(Group(cluster.store.view, "t", "g").reset("now"))
+        assert await shown() == (0, 0, False)
+
+    play(tmp_path, main, replicas=1)
+
+
+def test_one_wrong_clock_drops_no_change(tmp_path):
+    async def main(cluster):
+        await drain(cluster)
+        await put_each(cluster, "a", b"1", b"2")
+        await pass_time(cluster)
+        cluster.skew_us[0] = 30 * DAY_US
+        await asyncio.sleep(HEARD_S)
+        assert await drain(cluster) == {"a": [b"1", b"2"]}
+
+    play(tmp_path, main)
+
+
+def test_changes_that_all_clocks_have_dated_ahead_do_not_outlast_erasure(tmp_path):
+    async def main(cluster):
+        await drain(cluster)
+        await put_each(cluster, "a", b"secret", b"2")
+        await pass_time(cluster)
+        assert b"secret" in kept(cluster)
+        await cluster.set_all_clocks(-3 * DAY_US)
+        await cluster.confirm()
+        await pass_time(cluster, days=6)
+        assert not kept(cluster)
+
+    play(tmp_path, main, replicas=1)
 
 
 def test_the_options_of_a_purge_of_the_previous_release_are_understood():
