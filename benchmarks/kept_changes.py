@@ -1,9 +1,9 @@
 """Measures what it costs the nodes to keep the changes of a table for a consumer group.
 
-    python -m benchmarks.kept_changes [--pairs 3] [--quick] [--json]
+    python -m benchmarks.kept_changes [--pairs 5] [--quick] [--json]
 
 One cluster has a table with a group and one without, which get the same calls in turns. Each figure is the median ratio
-of the nodes' CPU time in such a pair. Writes go to busy timelines, from whose logs every entry has to be copied. The
+of the nodes' CPU time in such a pair. Every entry has to be copied: from a log that is too long, or by its age. The
 group is away: changes are kept by time, so one that keeps up adds only its own reads (`benchmarks.consumers`).
 """
 
@@ -11,13 +11,17 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import cycle
+from pathlib import Path
 from statistics import median
 from typing import Any
 
 import click
 from timetier import Table
 from timetier.cluster.client.sync_store import Store
+from timetier.cluster.config import defaults
 from timetier.cluster.config.model import Config
 from timetier.jobs.commands.common import table_of
 
@@ -26,60 +30,87 @@ from .harness.machine import describe_machine
 from .harness.nodes import NodeProcesses, open_store, with_one_replica
 from .harness.processes import cpu_seconds
 
-OWNERS, REPLACEMENTS, PAGES = 50, 10_000, 500
+OWNERS, QUIET_OWNERS, REPLACEMENTS, PAGES = 20, 500, 10_000, 500
 _VALUE = b" " * 100
 _REST_S = 0.7  # for the maintenance that a turn has caused
+_AGING_S = 3.0  # the same, until its entries have left the logs by age
 
 
-def _writes(owners: int) -> dict[str, Callable[[Table], object]]:
+def _writes(owners: int, now_us: int) -> dict[str, Callable[[Table], object]]:
     def items(name: str, *place: int) -> list[Any]:
         return [(f"{name}-{number}", *place, _VALUE) for number in range(owners)]
 
     return {
-        "a put that replaces an item": lambda table: table.put_many(items("state", time.time_ns() // 10**15 * 10**12)),
+        "a put that replaces an item": lambda table: table.put_many(items("state", now_us)),
         "an append": lambda table: table.append_many(items("log")),
         "an append with keep_last": lambda table: table.append_many(items("short"), keep_last=10),
     }
 
 
+class _Pairs:
+    """Gives a table with a group and one without the same calls. `rest_s`: for the maintenance after a turn."""
+
+    def __init__(self, tables: tuple[Table, Table], pids: list[int], pairs: int, rest_s: float) -> None:
+        self._tables, self._pids, self._pairs, self._rest_s = tables, pids, pairs, rest_s
+
+    def prepare(self, call: Callable[[Table], object], times: int) -> None:
+        for table in self._tables:
+            self._cpu_s(call, table, times)
+
+    def ratio(self, call: Callable[[Table], object], times: int) -> float:
+        orders = [self._tables if number % 2 else self._tables[::-1] for number in range(self._pairs)]
+        turns = [{table.name: self._cpu_s(call, table, times) for table in order} for order in orders]
+        ratios = [turn["consumed"] / turn["plain"] for turn in turns]
+        progress("pairs: " + ", ".join(f"{ratio:.2f}" for ratio in ratios))
+        return median(ratios)
+
+    def _cpu_s(self, call: Callable[[Table], object], table: Table, times: int) -> float:
+        before = cpu_seconds(self._pids)
+        for _ in range(times):
+            call(table)
+        time.sleep(self._rest_s)
+        return cpu_seconds(self._pids) - before
+
+
+@contextmanager
+def _cluster(folder: Path, storage: dict[str, Any], pairs: int, rest_s: float, *, quick: bool) -> Iterator[_Pairs]:
+    folder.mkdir()
+    config = Config.from_json(json.dumps({"data_dir": str(folder), "default_table": {}}))
+    config = config.model_copy(update={"storage": config.storage.model_copy(update=storage)})
+    config = with_one_replica(config) if quick else config
+
+    async def connect() -> Any:
+        return open_store(folder, config)
+
+    with NodeProcesses(folder, config, tiers=("storage", "cache")) as nodes, Store.open(connect) as store:
+        tables = store.table("consumed"), store.table("plain")
+        with tables[0].consume("away"):
+            pass
+        yield _Pairs(tables, list(nodes.pids.values()), pairs, 0 if quick else rest_s)
+
+
 def measure(pairs: int, *, quick: bool) -> Report:
     """Return the ratios, by the name of the call."""
+    ratios, log, now_us = {}, 8 if quick else defaults.STORAGE_LOG_KEEP_ENTRIES, time.time_ns() // 1_000
     with temporary_folder("kept") as folder:
-        config = Config.from_json(json.dumps({"data_dir": str(folder), "default_table": {}}))
-        config, log = with_one_replica(config) if quick else config, 8 if quick else config.storage.log_keep_entries
-
-        async def connect() -> Any:
-            return open_store(folder, config)
-
-        with NodeProcesses(folder, config, tiers=("storage", "cache")) as nodes, Store.open(connect) as store:
-            tables = store.table("consumed"), store.table("plain")
-            with tables[0].consume("away"):
-                pass
-
-            def cpu_s(call: Callable[[Table], object], table: Table, times: int) -> float:
-                before = cpu_seconds(nodes.pids.values())
-                for _ in range(times):
-                    call(table)
-                time.sleep(0 if quick else _REST_S)
-                return cpu_seconds(nodes.pids.values()) - before
-
-            def ratio(call: Callable[[Table], object], times: int) -> float:
-                orders = [tables if number % 2 else tables[::-1] for number in range(pairs)]
-                turns = [{table.name: cpu_s(call, table, times) for table in order} for order in orders]
-                return median(turn["consumed"] / turn["plain"] for turn in turns)
-
-            ratios = {}
-            for name, write in _writes(2 if quick else OWNERS).items():
+        with _cluster(folder / "busy", {}, pairs, _REST_S, quick=quick) as cluster:
+            for name, write in _writes(2 if quick else OWNERS, now_us).items():
                 progress(name)
-                for table in tables:
-                    cpu_s(write, table, log + 1)  # from here on, each turn trims each log once
-                ratios[name] = ratio(write, log)
+                cluster.prepare(write, log + 1)  # from here on, each turn trims each log once
+                ratios[name] = cluster.ratio(write, log)
             progress("pages")
-            now_us = time.time_ns() // 1_000
-            for table in tables:
-                cpu_s(lambda one: one.put("hot", now_us, _VALUE), table, 20 if quick else REPLACEMENTS)
-            page = ratio(lambda table: table.timeline("hot", oldest_first=True), 20 if quick else PAGES)
+            cluster.prepare(lambda table: table.put("hot", now_us, _VALUE), 20 if quick else REPLACEMENTS)
+            page = cluster.ratio(lambda table: table.timeline("hot", oldest_first=True), 20 if quick else PAGES)
             ratios[f"an uncached page of an item that was replaced {REPLACEMENTS:,} times"] = page
+        with _cluster(folder / "quiet", {"log_keep_for": 1.0}, pairs, _AGING_S, quick=quick) as cluster:
+            progress(name := "a put that replaces the item of a quiet timeline")
+            owners = cycle([f"order-{number}" for number in range(2 if quick else QUIET_OWNERS)])
+
+            def put(table: Table) -> None:
+                table.put(next(owners), now_us, _VALUE)
+
+            cluster.prepare(put, 2 if quick else QUIET_OWNERS)
+            ratios[name] = cluster.ratio(put, 2 if quick else QUIET_OWNERS)
         return {"machine": describe_machine(folder), "ratios": ratios}
 
 
@@ -89,7 +120,7 @@ def text_of(report: Report) -> str:
 
 
 @click.command(help=__doc__)
-@click.option("--pairs", default=3, show_default=True, type=click.IntRange(1), help="For each figure.")
+@click.option("--pairs", default=5, show_default=True, type=click.IntRange(1), help="For each figure.")
 @click.option("--quick", is_flag=True, help="Small sizes and one replica, as a smoke test.")
 @output_options()
 def main(pairs: int, quick: bool, output: Output) -> None:

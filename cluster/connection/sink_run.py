@@ -182,13 +182,12 @@ def _check_units(topology: Topology, names: tuple[str, ...], before: int | str |
             TableUnit.of(name, policy).check("before", before, "")
 
 
-async def _let_groups_catch_up(store: ClusterStore, now_us: int) -> int | None:
+async def _let_groups_catch_up(store: ClusterStore, now_us: int) -> int:
     """Wait for the groups that have workers. Return `purges_changes_us` for a run that then begins at `now_us`."""
     began_s = store.view.now()
     with suppress(TimeTierError):  # no group can work then, and erasure comes first
-        if await drive(await_running_groups(store.view), store.carrier):
-            return now_us + CLOCK_TOLERANCE_US - int((store.view.now() - began_s) * 1e6)
-    return None
+        await drive(await_running_groups(store.view), store.carrier)
+    return now_us + CLOCK_TOLERANCE_US - int((store.view.now() - began_s) * 1e6)
 
 
 async def run_sink(

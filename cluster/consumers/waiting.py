@@ -63,8 +63,8 @@ def waiting_heads(view: View, timeline: bytes, from_us: int) -> Script[dict[Head
     return heads
 
 
-def await_running_groups(view: View) -> Script[bool]:
-    """Wait until the groups with workers have had all that was written by now, on any clock. Return if there are any.
+def await_running_groups(view: View) -> Script[None]:
+    """Wait until the groups with workers have had all that was written by now, on any clock.
 
     It gives up on a group that makes no progress, and on all after `LONGEST_WAIT_S`. Raises the error of listing them.
     """
@@ -80,7 +80,7 @@ def await_running_groups(view: View) -> Script[bool]:
             has_had_all = waited_s >= _TOLERANCE_S and not lag["unknown"] and its_s >= _TOLERANCE_S
             is_waiting |= not has_had_all and waited_s < progress_s[name] + STUCK_S
         if not is_waiting or waited_s >= LONGEST_WAIT_S:
-            return bool(best)
+            return
         yield Sleep(_POLL_S)
 
 

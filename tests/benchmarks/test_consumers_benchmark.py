@@ -18,4 +18,4 @@ def test_rates_delays_and_a_return_are_measured() -> None:
 @pytest.mark.soak
 def test_the_costs_of_kept_changes_are_measured() -> None:
     ratios = quick_report("kept_changes")["ratios"]
-    assert len(ratios) == 4 and all(ratio > 0 for ratio in ratios.values())
+    assert len(ratios) == 5 and all(ratio > 0 for ratio in ratios.values())

@@ -55,6 +55,7 @@ COVERAGE = (
     "backups given up",
     "entries in backups that were not chosen",
     "positions in backups",
+    "waiting changes that have come",
     "restores",
     "doubtful versions in restores",
     "items read after a restore",

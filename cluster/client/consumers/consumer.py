@@ -107,7 +107,7 @@ class BaseWork(Generic[V]):
 
     @property
     def missed_deletions(self) -> bool:
-        """Whether `changes` stand for deletions that have left the timeline's log. Apply them like any others.
+        """Whether `changes` stand for deletions that are no longer kept. Apply them like any others.
 
         They are a "clear", or a "clear_range" for each gap between the items where something may have been deleted.
         """

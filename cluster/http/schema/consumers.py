@@ -60,7 +60,7 @@ class WorkBody(Strict):
 class Portion(Struct):
     """The `changes` of an owner after its `position`, up to `version`. The two are equal if it is not behind.
 
-    Where the log does not reach back to the position, the deletions come first, with `missed_deletions`, and then the
+    Where the next changes are no longer kept, the deletions come first, with `missed_deletions`, and then the
     items that still exist. If that `is_long`, read them yourself, between the times from `getLaterSpans`. Save the
     `sweep` with your progress, even if the version is the position. If you have asked without one, only the items come,
     with `missed_deletions`. With a `problem`, ask again later. `done_us`: when the position was stored, or 0.

@@ -1,7 +1,9 @@
 """Each change waits for the groups of its table, whatever becomes of its item, and no longer than erasure allows."""
 
 import asyncio
+import gc
 import pickle
+import tracemalloc
 from collections import defaultdict
 from dataclasses import replace
 from typing import Any
@@ -244,7 +246,9 @@ def test_a_purge_waits_for_a_running_group_but_not_for_one_that_is_stuck_or_away
         view.wall_s = lambda: cluster.now_us() / 1e6
         await drain(cluster)
         await put_each(cluster, "a", b"1", b"2", b"3")
-        assert not await cluster.run(await_running_groups(view))
+        began = loop.time()
+        await cluster.run(await_running_groups(view))
+        assert loop.time() - began < 1
 
         async def work_slowly():
             async with cluster.table.consume("g", max_changes=1) as consumer:
@@ -255,10 +259,12 @@ def test_a_purge_waits_for_a_running_group_but_not_for_one_that_is_stuck_or_away
 
         worker = asyncio.create_task(work_slowly())
         await asyncio.sleep(1)
-        assert await cluster.run(await_running_groups(view)) and told == [b"1", b"2", b"3"]
+        await cluster.run(await_running_groups(view))
+        assert told == [b"1", b"2", b"3"]
         await put_each(cluster, "a", b"4", b"5")
         began = loop.time()
-        assert await cluster.run(await_running_groups(view)) and loop.time() - began < STUCK_S + 5
+        await cluster.run(await_running_groups(view))
+        assert STUCK_S <= loop.time() - began < STUCK_S + 5
         worker.cancel()
         await asyncio.gather(worker, return_exceptions=True)
 
@@ -400,6 +406,27 @@ def test_changes_that_all_clocks_have_dated_ahead_do_not_outlast_erasure(tmp_pat
         await cluster.confirm()
         await pass_time(cluster, days=6)
         assert not kept(cluster)
+
+    play(tmp_path, main, replicas=1)
+
+
+@pytest.mark.full
+def test_changes_that_wait_take_no_memory(tmp_path):
+    async def main(cluster):
+        async def bytes_after_changes():
+            await put_each(cluster, "a", *[b"x" * 10_000] * 50)
+            await pass_time(cluster)
+            gc.collect()
+            of_replica = tracemalloc.Filter(inclusive=True, filename_pattern="*/cluster/replica/*")
+            return sum(trace.size for trace in tracemalloc.take_snapshot().filter_traces([of_replica]).traces)
+
+        await drain(cluster)
+        tracemalloc.start()
+        try:
+            first, second = await bytes_after_changes(), await bytes_after_changes()
+        finally:
+            tracemalloc.stop()
+        assert second - first < 10_000 and len(kept(cluster)) > 1_000_000
 
     play(tmp_path, main, replicas=1)
 
