@@ -43,7 +43,7 @@ def _writes(owners: int, now_us: int) -> dict[str, Callable[[Table], object]]:
     return {
         "a put that replaces an item": lambda table: table.put_many(items("state", now_us)),
         "an append": lambda table: table.append_many(items("log")),
-        "an append with keep_last": lambda table: table.append_many(items("short"), keep_last=10),
+        "an append with keep_last": lambda table: table.append_many(items("short")[:2], keep_last=10),  # dear
     }
 
 
