@@ -1,6 +1,6 @@
 """Measures what it costs the nodes to keep the changes of a table for a consumer group.
 
-    python -m benchmarks.kept_changes [--pairs 5] [--quick] [--json]
+    python -m benchmarks.kept_changes [--part busy|quiet|page] [--pairs 5] [--quick] [--json]
 
 One cluster has a table with a group and one without, which get the same calls in turns. Each figure is the median ratio
 of the nodes' CPU time in such a pair. Every entry has to be copied: from a log that is too long, or by its age. The
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import cycle
 from pathlib import Path
@@ -30,7 +30,7 @@ from .harness.machine import describe_machine
 from .harness.nodes import NodeProcesses, open_store, with_one_replica
 from .harness.processes import cpu_seconds
 
-OWNERS, QUIET_OWNERS, REPLACEMENTS, PAGES = 20, 500, 10_000, 500
+OWNERS, QUIET_OWNERS, REPLACEMENTS, PAGES = 20, 200, 10_000, 200
 _VALUE = b" " * 100
 _REST_S = 0.7  # for the maintenance that a turn has caused
 _AGING_S = 3.0  # the same, until its entries have left the logs by age
@@ -89,28 +89,41 @@ def _cluster(folder: Path, storage: dict[str, Any], pairs: int, rest_s: float, *
         yield _Pairs(tables, list(nodes.pids.values()), pairs, 0 if quick else rest_s)
 
 
-def measure(pairs: int, *, quick: bool) -> Report:
+def _busy(folder: Path, pairs: int, *, quick: bool) -> Iterator[tuple[str, float]]:
+    log = 8 if quick else defaults.STORAGE_LOG_KEEP_ENTRIES
+    with _cluster(folder, {}, pairs, _REST_S, quick=quick) as cluster:
+        for name, write in _writes(2 if quick else OWNERS, time.time_ns() // 1_000).items():
+            cluster.prepare(write, log + 1)  # from here on, each turn trims each log once
+            yield name, cluster.ratio(write, log)
+
+
+def _quiet(folder: Path, pairs: int, *, quick: bool) -> Iterator[tuple[str, float]]:
+    count, now_us = 2 if quick else QUIET_OWNERS, time.time_ns() // 1_000
+    owners = cycle([f"order-{number}" for number in range(count)])
+
+    def put(table: Table) -> None:
+        table.put(next(owners), now_us, _VALUE)
+
+    with _cluster(folder, {"log_keep_for": 1.0}, pairs, _AGING_S, quick=quick) as cluster:
+        cluster.prepare(put, count)
+        yield "a put that replaces the item of a quiet timeline", cluster.ratio(put, count)
+
+
+def _page(folder: Path, pairs: int, *, quick: bool) -> Iterator[tuple[str, float]]:
+    now_us = time.time_ns() // 1_000
+    with _cluster(folder, {"replicas": 1}, pairs, 0.0, quick=quick) as cluster:  # the writes take long enough with one
+        cluster.prepare(lambda table: table.put("hot", now_us, _VALUE), 20 if quick else REPLACEMENTS)
+        ratio = cluster.ratio(lambda table: table.timeline("hot", oldest_first=True), 20 if quick else PAGES)
+        yield f"an uncached page of an item that was replaced {REPLACEMENTS:,} times", ratio
+
+
+PARTS = {"busy": _busy, "quiet": _quiet, "page": _page}
+
+
+def measure(parts: Iterable[str], pairs: int, *, quick: bool) -> Report:
     """Return the ratios, by the name of the call."""
-    ratios, log, now_us = {}, 8 if quick else defaults.STORAGE_LOG_KEEP_ENTRIES, time.time_ns() // 1_000
     with temporary_folder("kept") as folder:
-        with _cluster(folder / "busy", {}, pairs, _REST_S, quick=quick) as cluster:
-            for name, write in _writes(2 if quick else OWNERS, now_us).items():
-                progress(name)
-                cluster.prepare(write, log + 1)  # from here on, each turn trims each log once
-                ratios[name] = cluster.ratio(write, log)
-            progress("pages")
-            cluster.prepare(lambda table: table.put("hot", now_us, _VALUE), 20 if quick else REPLACEMENTS)
-            page = cluster.ratio(lambda table: table.timeline("hot", oldest_first=True), 20 if quick else PAGES)
-            ratios[f"an uncached page of an item that was replaced {REPLACEMENTS:,} times"] = page
-        with _cluster(folder / "quiet", {"log_keep_for": 1.0}, pairs, _AGING_S, quick=quick) as cluster:
-            progress(name := "a put that replaces the item of a quiet timeline")
-            owners = cycle([f"order-{number}" for number in range(2 if quick else QUIET_OWNERS)])
-
-            def put(table: Table) -> None:
-                table.put(next(owners), now_us, _VALUE)
-
-            cluster.prepare(put, 2 if quick else QUIET_OWNERS)
-            ratios[name] = cluster.ratio(put, 2 if quick else QUIET_OWNERS)
+        ratios = dict(row for part in parts for row in PARTS[part](folder / part, pairs, quick=quick))
         return {"machine": describe_machine(folder), "ratios": ratios}
 
 
@@ -120,11 +133,12 @@ def text_of(report: Report) -> str:
 
 
 @click.command(help=__doc__)
+@click.option("--part", "parts", multiple=True, type=click.Choice(list(PARTS)), help="Only these; by default all.")
 @click.option("--pairs", default=5, show_default=True, type=click.IntRange(1), help="For each figure.")
 @click.option("--quick", is_flag=True, help="Small sizes and one replica, as a smoke test.")
 @output_options()
-def main(pairs: int, quick: bool, output: Output) -> None:
-    output.run("kept changes", lambda: measure(1 if quick else pairs, quick=quick), text_of)
+def main(parts: tuple[str, ...], pairs: int, quick: bool, output: Output) -> None:
+    output.run("kept changes", lambda: measure(parts or PARTS, 1 if quick else pairs, quick=quick), text_of)
 
 
 if __name__ == "__main__":
