@@ -40,8 +40,9 @@ from .group_calls import MOST_AT_ONCE, Noted, NotesPage, NotesPlace, Progress, r
 
 STATE_TABLE = b"_consumers"
 _PENDING, POSITION, RECORD = range(3)
-_LOST: Annotated[int, KEPT_CHANGES] = 3
-_RECORD_KEY, _LOST_KEY = item_key(RECORD), item_key(_LOST)
+_LOST = 3
+_LOST_KEY: Annotated[bytes, KEPT_CHANGES] = item_key(_LOST)
+_RECORD_KEY = item_key(RECORD)
 _PENDING_A_PARTITION = 150  # in one page
 
 _Mutation = tuple[int, bytes, bytes]  # kind, item key, value
