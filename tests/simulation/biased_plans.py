@@ -212,12 +212,16 @@ def consumers(seed: int) -> Plan:
 
 
 def absent_workers(seed: int) -> Plan:
-    """A group exists before the first write, and its workers come three days after the last. It must get them all."""
+    """A group exists before the first write, and its workers come three days after the last. It must get them all.
+
+    With every fifth seed no change waits for so long, so it gets gaps and the items.
+    """
     planners: list[Planner] = [transfers, sinks, moves, losses, erasures, keep_last]
     plan, keep_s = planners[seed % len(planners)](seed), stream(seed, "journals").choice([0.3, 1.0])
     shape = replace(plan.shape, has_consumers=True, workers_stay_away=True, follows=False, log_keep_s=keep_s)
     faults = [fault for fault in plan.faults if fault.kind not in ("full disk", "set clock")]
-    return replace(plan, shape=replace(shape, retention_us=0, exact_clocks=True), faults=faults)
+    shape = replace(shape, retention_us=0, exact_clocks=True, changes_for_s=1.0 if seed % 5 == 1 else 0.0)
+    return replace(plan, shape=shape, faults=faults)
 
 
 def held_keys(seed: int) -> Plan:

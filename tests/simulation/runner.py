@@ -365,6 +365,8 @@ class _Run:
         if consumers is None:
             return
         if self.plan.shape.workers_stay_away:
+            self.workload.jobs.run_sink("sink-before-workers")
+            world.loop.run(lambda: self._given_up() or self.workload.done, SETTLE_S)
             world.machine_skew_us = [skew_us + AWAY_US for skew_us in world.machine_skew_us]
             world.loop.run(self._given_up, 4 * NEWS_S)
         consumers.calm_down()

@@ -87,11 +87,12 @@ BUGS = [
         "a backlog skips cold blocks",
         "the items after a position are also looked for in the windows that have sunk",
         Edit("later_spans", "link.needed_version(owner_hash) > place.position", "False"),
+        plans="absent workers",
     ),
     _bug(
         "a deletion is lost with the log",
         "a record that loses its keys is added to the summary of deletions",
-        Edit("DeletionSummary.add", "kinds.count(PUT) == len(kinds)", "True"),
+        Edit("DeletionSummary.add", "self.batches, puts, before = None, [], version", "continue"),
     ),
     _bug(
         "a replaced value is dropped with the log",

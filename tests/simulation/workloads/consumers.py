@@ -147,6 +147,9 @@ class SimConsumers:
             if kept := self._copies[owner].kept(self._history(owner), stored[-1]):
                 self._world.report(DELETIONS_ARRIVE, f"{owner}: {kept}")
             self._check_all_changes(owner, owner, [], stored[-1])
+            skipped = self._skipped(owner, stored[-1])
+            if lacking := [one for one in skipped if not self._may_have_expired(owner, one[1])]:
+                self._world.report(IN_ORDER, f"{owner} is done without {lacking}")
         entries = self._world.checks.truth.of(EFFECTS).entries.values()
         effects = Counter(key for entry in entries for key in entry.keys or ())
         if twice := [key for key, count in effects.items() if count > 1 and not self._world.plan.shape.keys_for_s]:
@@ -267,12 +270,18 @@ class SimConsumers:
             needed = [one for one in written if (one[0], one[1][1]) in existing]
         else:
             needed = written
-        # Beyond the log, versions whose items are gone pass without work. `ConsumerCopy` checks their deletions.
-        passed = self._written(history, self._done[owner], position)
-        skipped = [(at, told) for at, told in passed if told[0] == PUT and (at, told[1]) in existing]
+        skipped = self._skipped(owner, position)
         missing = [one for one in skipped + needed if one not in got and not self._may_have_expired(owner, one[1])]
         if missing or got != [one for one in written if one in got]:
             world.report(IN_ORDER, f"{what}: it lacks {missing}, and has {got}")
+
+    def _skipped(self, owner: str, position: int) -> list[tuple[int, Told]]:
+        """Return the puts of existing items that a position has passed without work."""
+        history = self._history(owner)
+        # Beyond the log, versions whose items are gone pass without work. `ConsumerCopy` checks their deletions.
+        existing = {(row.version, split_item_key(key)) for key, row in history.items(history.version).items()}
+        passed = self._written(history, self._done[owner], position)
+        return [(at, told) for at, told in passed if told[0] == PUT and (at, told[1]) in existing]
 
     def _check_all_changes(self, what: str, owner: str, got: list[tuple[int, Told]], last: int) -> None:
         """Check that each change that has waited, up to a version, is done or among those that a worker has `got`."""
