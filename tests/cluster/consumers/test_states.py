@@ -6,9 +6,11 @@ import msgspec
 from timetier import Change
 from timetier.cluster.consumers.group_calls import Heartbeat, Lease, Noted, OwnerChanges, Progress, Renewal
 from timetier.cluster.consumers.membership import Assignment, Membership
-from timetier.cluster.consumers.positions import Positions, Standing
+from timetier.cluster.consumers.positions import PartitionRecord, Positions, Standing
 from timetier.cluster.consumers.state import Options, Outcome, WorkerState
 from timetier.cluster.timelines.erasures import digest_of
+from timetier.cluster.timelines.holds import Hold
+from timetier.cluster.timelines.packed_items import Item
 
 # ------------------------------------------------------------ a worker
 
@@ -194,3 +196,10 @@ def test_a_stalled_worker_keeps_its_partitions_until_it_is_overtaken():
         assert renew("a", "working", is_busy=True) == [0, 1, 2, 3]
         renew("b", "working", deliveries=1)
     assert (renew("a", "working", is_busy=True), renew("b", "working")) == ([], list(range(8)))
+
+
+def test_a_hold_ends_when_the_position_reaches_its_version() -> None:
+    hold = Hold(b"timeline", b"position", 5, b"record", "0123")
+    record = Item(0, msgspec.msgpack.encode(PartitionRecord("0123")), b"", 1, 0)
+    ends = [hold.ended_us(Item(0, done.to_bytes(8), b"", 1, 70), record, now_us=99) for done in (4, 5, 6)]
+    assert ends == [None, 70, 70]

@@ -119,7 +119,7 @@ BUGS = [
         "a hold ends before its work is done",
         "a receipt lasts until its holds have ended",
         [Edit("Hold.ended_us", "int.from_bytes(position.value) >= self.version", "True")],
-        schedule="test_a_hold_outlasts_the_restore_of_its_group",
+        schedule="test_a_hold_ends_when_the_position_reaches_its_version",
         plans="held keys",
     ),
     Bug(
