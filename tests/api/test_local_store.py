@@ -50,7 +50,7 @@ class LocalChecked(Checked):
 
     def _begin(self, shape: Shape) -> None:
         self._clusters += 1
-        self._is_revoked, self._done, self._copies, self._expired_below = {}, {}, {}, {}
+        self._is_revoked, self._done, self._copies, self._began = {}, {}, {}, {}
         self.loop.close()
         self.loop = SimpleNamespace(run=self._run, beside=lambda work: work(), close=lambda: None, end=lambda: None)
         self.cluster = SimpleNamespace(
