@@ -17,11 +17,11 @@ def test_no_other_file_names_a_kind_by_its_letter():
 
 
 def test_all_rows_of_a_bucket_that_has_moved_are_deleted_and_the_meta_rows_last():
-    assert b"".join(KINDS) == b"LRCQBDVWXIKPAM"
+    assert b"".join(KINDS) == b"LRCQBDVWXIKPAEM"
 
 
 @pytest.mark.parametrize("kind", row_kinds.TRAITS)
 def test_files_are_rewritten_after_the_deletion_of_rows_that_have_ids_or_values(kind):
     ledger = GarbageLedger()
     ledger.add(kind + b"\x00\x00\x00\x07rest", 100, 1)
-    assert ledger.needs_sweep == (kind in b"ADKLPRSU")
+    assert ledger.needs_sweep == (kind in b"ADEKLPRSU")
