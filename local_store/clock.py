@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from ..cluster.carriers.connection import host_id
 from ..cluster.scripting.clocks import MAX_STEP_US
+from ..cluster.storage.group_clock import Era
 from ..cluster.support.durable_file import private_opener
 from ..cluster.support.own_folder import OwnFolder
 from ..cluster.support.system_calls import uptime_s
@@ -51,12 +52,19 @@ class BootNote:
 
     def confirms_clock(self) -> bool:
         """Return whether the note is of this boot, and the clock has not jumped since."""
+        return (era := self._read()) is not None and abs(self._booted_us() - era.offset) <= MAX_STEP_US
+
+    def era_before_jump(self) -> Era | None:
+        """Return the clock of the note, if that is of this boot, and the clock has jumped since."""
+        return None if self.confirms_clock() else self._read()
+
+    def _read(self) -> Era | None:
         try:
             with self._folder.entered() as anchor:
-                boot, booted_us = (anchor / _BOOT_FILE).read_text().split()
-            return boot == host_id() and abs(self._booted_us() - int(booted_us)) <= MAX_STEP_US
+                boot, booted_us, *noted_us = (anchor / _BOOT_FILE).read_text().split()  # no time before release 0.10
+            return Era(int(booted_us), 0, max(map(int, noted_us), default=0)) if boot == host_id() else None
         except (OSError, ValueError):
-            return False
+            return None
 
     def write(self) -> None:
         """Note the present clock, which the store must have accepted."""
@@ -65,7 +73,7 @@ class BootNote:
             self._folder.entered() as anchor,
             open(anchor / _BOOT_FILE, "w", opener=private_opener) as file,
         ):
-            file.write(f"{host_id()} {self._booted_us()}\n")
+            file.write(f"{host_id()} {self._booted_us()} {self._clock.wall_us()}\n")
 
     def _booted_us(self) -> int:
         return self._clock.wall_us() - int(self._clock.uptime_s() * 1e6)

@@ -86,6 +86,7 @@ class Nodes:
             wall_us=clock.wall_us,
             uptime_s=clock.uptime_s,
             is_stop_measured=self._boot.confirms_clock(),
+            last_era=self._boot.era_before_jump(),
         )
         options = cache_options(config)
         options["disk"] = None  # RocksDB is in this very process, on the same disk

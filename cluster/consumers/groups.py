@@ -24,7 +24,7 @@ import msgspec
 from ..catalog.table_changes import earliest_of, positions_in, read_changes
 from ..errors import InvalidRequest, OutcomeUnknown, Rejected, TooLarge, Unavailable, VersionConflict
 from ..keys import bucket_of, item_key, table_bytes, timeline_key
-from ..messages import DELETE, KEPT_CHANGES, PUT, ConsumedTables, Pong
+from ..messages import DELETE, KEPT_CHANGES, PUT, ClockReading, ConsumedTables
 from ..scripting.effects import Script, Sleep, side_by_side
 from ..scripting.health.outages import Outages
 from ..scripting.replicas import Query, ask_each
@@ -37,6 +37,7 @@ from ..transport.reads_and_writes import read_items
 from ..transport.single_calls import read_stored, write_one
 from ..transport.spans import TimelineSpan, read_span
 from ..transport.write_requests import WriteRequest, wipe_of
+from .beginning import WriteClocks
 from .erasure_copies import mark_if_none_erased
 from .former_leases import LeaseRecorder
 from .group_calls import Lease, Renewal, Start, checked_group
@@ -74,16 +75,18 @@ def _read_list(view: View) -> Script[tuple[int, list[bytes]]]:
     return page.version, [item.id for item in page.items]
 
 
-def announce_groups(view: View) -> Script[None]:
+def announce_groups(view: View) -> Script[WriteClocks]:
     """Have a majority of each storage group keep the changes of the listed groups. See `storage/consumed_tables.py`."""
     if not KEPT_CHANGES.is_open(view.routing.topology.cluster_version):
-        return
-    query = Query(ConsumedTables.of(*(yield from _read_list(view))), Pong)
+        return WriteClocks(view, [])
+    query = Query(ConsumedTables.of(*(yield from _read_list(view))), ClockReading)
     groups = [view.routing.storage_nodes(group) for group in range(view.routing.topology.storage_groups)]
-    for answers in (yield from side_by_side([ask_each(view, nodes, query) for nodes in groups])):
+    found = yield from side_by_side([ask_each(view, nodes, query) for nodes in groups])
+    for answers in found:
         errors = [answer for answer in answers.values() if isinstance(answer, Unavailable)]
         if not is_majority(len(answers) - len(errors), len(answers)):
             raise errors[0]
+    return WriteClocks(view, [answers.values() for answers in found])
 
 
 def remove_groups_of(view: View, table: str) -> Script[None]:
@@ -191,7 +194,7 @@ class Group:
                     yield from self.write(self.new_membership(renewal.start), state.version)
                     continue
                 if not membership.is_ready:
-                    yield from self._prepare(membership, state.version)
+                    yield from self._prepare(membership, state.version, state.written_us)
                     return Lease(membership.generation, is_ready=False)
                 before = membership.arrangement()
                 earliest = partial(earliest_of, view, table)
@@ -227,7 +230,7 @@ class Group:
             view.random.randbytes(8).hex(), start, int(view.wall_s() * 1e6), [Assignment(partitions, None)]
         )
 
-    def _prepare(self, membership: Membership, version: int) -> Script[None]:
+    def _prepare(self, membership: Membership, version: int, written_us: int) -> Script[None]:
         """Take the next step towards a ready group. Raises VersionConflict if somebody else has taken one."""
         if RESTORED in membership.generation:
             raise Unavailable(
@@ -235,7 +238,10 @@ class Group:
                 "run it again, or `timetier consumers remove` the group"
             )
         positions, is_skipping = self.positions, membership.start == "now"
-        yield from announce_groups(self._view)
+        clocks = yield from announce_groups(self._view)
+        # A silent node may have dated a change later still. That only gives the group more, so it is not waited for.
+        if not (yield from clocks.reach(written_us + clocks.spread_us, with_silent=False)):
+            return
         if not (yield from self.align_partitions(membership, version)):
             return
         if is_skipping:
@@ -260,6 +266,8 @@ class Group:
             }
             if not (yield from positions.replace(skipping, PartitionRecord(membership.generation))):
                 return
+        if clocks.may_differ and not (yield from clocks.reach((yield from positions.began_us()), with_silent=True)):
+            return
         yield from mark_if_none_erased(self._view)
         membership.is_ready = True
         yield from self.write(membership, version)
@@ -291,7 +299,7 @@ class Group:
                 break
             with suppress(VersionConflict):
                 if is_written:
-                    yield from self._prepare(found, state.version)
+                    yield from self._prepare(found, state.version, state.written_us)
                 else:
                     yield from leases.record(found.generation, [worker.heartbeat for worker in found.workers])
                     yield from self.write(fresh, state.version)

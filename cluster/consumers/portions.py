@@ -14,6 +14,8 @@ from itertools import count, repeat
 from operator import attrgetter
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from ..blocks.link import horizon_key
 from ..catalog.drop_links import read_links
 from ..catalog.table_changes import as_text
@@ -68,8 +70,8 @@ _NO_ITEMS = timestamp_floor(MIN_TIMESTAMP)
 class OwnerBeyondLog(NamedTuple):
     """An owner whose changes come from its items, up to the version `last` at most.
 
-    `sweep`: None if nothing was deleted. `must_clear`: its "clear" has not been handed out. Without `knows_deletions`
-    the caller has no sweeps. `is_lost`: see `TimelineChanges`.
+    `sweep`: None if nothing was deleted or lost. `must_clear`: its "clear" has not been handed out. Without
+    `knows_deletions` the caller has no sweeps.
     """
 
     place: Place
@@ -77,7 +79,6 @@ class OwnerBeyondLog(NamedTuple):
     sweep: Sweep | None = None
     must_clear: bool = False
     knows_deletions: bool = True
-    is_lost: bool = False
 
 
 def read_portions(
@@ -118,7 +119,9 @@ def _beyond(place: Place, log: TimelineChanges, asked: Wanted) -> OwnerBeyondLog
         return OwnerBeyondLog(place, knows_deletions=False)
     summary = DeletionSummary.decode(log.deletions)
     sweep = new_sweep(summary, place.position, was_tried=asked.was_tried)
-    return OwnerBeyondLog(place, summary.through, sweep, must_clear=bool(sweep and sweep.cleared), is_lost=log.is_lost)
+    if log.is_lost:  # the sweep remembers that for the later portions
+        sweep = replace(sweep or Sweep(summary.through), is_lost=True)
+    return OwnerBeyondLog(place, summary.through, sweep, must_clear=bool(sweep and sweep.cleared))
 
 
 def _knowledge(log: TimelineChanges) -> tuple[bool, bool, int, int, int, bool]:
@@ -194,7 +197,7 @@ def read_entries(
 
 def _query(places: Sequence[Place], only_times: bool, with_deletions: bool, has_kept: bool) -> AskEntries:
     positions = pack_i64([place.position for place in places])
-    since_us = max([place.since_us for place in places]) if has_kept else 0  # those of one group hardly differ
+    since_us = min([place.since_us for place in places]) if has_kept else 0  # any of one group will do
     timelines = [place.timeline for place in places]
     return AskEntries(timelines, positions, only_times, not only_times, with_deletions, since_us)
 

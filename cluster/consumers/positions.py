@@ -89,7 +89,7 @@ class Place(NamedTuple):
 class Standing(NamedTuple):
     """Where an owner stands. `done_us`: when its position was written, 0 if it has none.
 
-    `since_us`: when its partition's record was, and so since when the group exists by the clocks that date changes.
+    `since_us`: when its partition's record was, and so since when the group exists: see `beginning.py`.
     """
 
     position: int
@@ -186,6 +186,12 @@ class Positions:
         found = yield from read_stored(self._view, timelines, [_RECORD_KEY] * len(timelines), self._timeout_s)
         pairs = zip(found.items, found.versions, strict=True)
         return [PartitionState(item and _decode_record(item.value), version) for item, version in pairs]
+
+    def began_us(self) -> Script[int]:
+        """Return when the last of the partitions' records was written."""
+        timelines = self.timelines[: self.count]
+        found = yield from read_stored(self._view, timelines, [_RECORD_KEY] * len(timelines), self._timeout_s)
+        return max((item.written_us for item in found.items if item), default=0)
 
     def pending(self, generation: str, places: Sequence[NotesPlace]) -> Script[NotesPage]:
         """Return the next pending entries of those partitions that can be read, if any. Raises OtherGeneration."""

@@ -16,7 +16,7 @@ a horizon is lowered, the times below it leave the summary. So a span that reach
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
 
@@ -33,6 +33,7 @@ from ..keys import (
     table_in,
     timestamp_floor,
 )
+from ..messages import KEPT_CHANGES
 from ..messages.deletion_summary import DeletedTimes, DeletionSummary, all_times
 from ..scripting.bucket_ownership import shared_timeout_s
 from ..scripting.effects import Script
@@ -43,7 +44,7 @@ from ..transport.changes import Change
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import read_items
 from ..transport.spans import TimelineSpan, read_span
-from .group_calls import OwnerChanges, unreadable
+from .group_calls import OwnerChanges, Wanted, unreadable
 from .positions import Place
 
 PORTION_GAPS = 1_000  # a portion ends with the page that reaches so many
@@ -52,16 +53,19 @@ _END = timestamp_floor(MAX_TIMESTAMP + 1)
 _Range = tuple[bytes, bytes]  # of item keys: low <= key < high
 
 
-class Sweep(msgspec.Struct, array_like=True, frozen=True):
+class Sweep(msgspec.Struct, array_like=True, omit_defaults=True, frozen=True):
     """The deletions up to the version `through` are handed out, except for those in `spans` from the key `after` on.
 
-    `cleared`: the last version among them that is known to have deleted the whole timeline, or 0.
+    `cleared`: the last version among them that is known to have deleted the whole timeline, or 0. `is_lost`: see
+    `TimelineChanges`. `missing`: only in a worker's report of a version that has no item, see `losses.py`.
     """
 
     through: int
     cleared: int = 0
     spans: tuple[DeletedTimes, ...] = ()
     after: bytes = b""
+    is_lost: Annotated[bool, KEPT_CHANGES] = False
+    missing: Annotated[int, KEPT_CHANGES] = 0
 
     @property
     def is_unfinished(self) -> bool:
@@ -117,6 +121,20 @@ def progress_to(portion: OwnerChanges, count: int) -> bytes:
     rest, end = Sweep.decode(portion.sweep), portion.changes[count - 1].end
     assert end is not None, "only the last gap is without an end"
     return msgspec.structs.replace(rest, after=item_key(*end)).encode()
+
+
+def last_missing(portion: OwnerChanges) -> int:
+    """Return the last version of a portion that has no item, or 0."""
+    versions = {change.version for change in portion.changes if change.kind == "put"}
+    return next((at for at in range(portion.version, portion.position, -1) if at not in versions), 0)
+
+
+def report_of_loss(portion: OwnerChanges) -> Wanted | None:
+    """Return what a worker has to read once more, if a portion that it has made of a long timeline shows a loss."""
+    sweep = Sweep.decode(portion.sweep)
+    if sweep.is_lost and (missing := last_missing(portion)):
+        return Wanted(portion.owner, portion.version, msgspec.structs.replace(sweep, missing=missing).encode())
+    return None
 
 
 def next_gaps(view: View, owners: Sequence[OwnerToSweep]) -> Script[list[OwnerChanges]]:

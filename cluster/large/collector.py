@@ -60,7 +60,7 @@ _FIRST_PART = timestamp_floor(MANIFEST_TIMESTAMP + 1)
 
 _ValueName = tuple[bytes, int]  # the upload, and the first part
 WaitingHeads = Callable[[bytes, int], Script[dict[Head, int]]]
-"""Returns the heads that consumer groups wait for, with their times, given a timeline and the time of its replicas."""
+"""Returns the heads that consumer groups wait for, with their times, given a timeline and from when they wait."""
 
 
 class _Unfinished(NamedTuple):
@@ -92,7 +92,7 @@ class Collector:
         self._abandoned_s = abandoned_s
         self._popped_s = popped_s
         self._waiting = waiting
-        self._consumed: dict[bytes, int] = {}  # the tables with consumer groups, and their replicas' last time
+        self._consumed: dict[bytes, int] = {}  # the tables with consumer groups, and from when their changes wait
         self._first_kept_us = MAX_TIMESTAMP  # of the pops and changes whose values are kept
         self._unfinished: list[_Unfinished] = []
 
@@ -119,11 +119,10 @@ class Collector:
             for one in listing.found:
                 if not one.may_hold_rows:
                     continue
-                now_us = one.now_us or int(self._view.wall_s() * 1e6)
-                if one.is_consumed:
-                    self._consumed[table] = now_us
+                if one.waiting_us:
+                    self._consumed[table] = one.waiting_us
                 try:
-                    yield from self._collect_timeline(one.timeline, now_us)
+                    yield from self._collect_timeline(one.timeline, one.now_us or int(self._view.wall_s() * 1e6))
                 except Corrupt as error:
                     self.damage = self.damage or error
                 except TimeTierError as error:
@@ -302,9 +301,9 @@ class Collector:
 
     def _awaited(self, main: bytes, absent: set[_ValueName]) -> Script[set[_ValueName]]:
         """Return those of some values that a consumer group has yet to get."""
-        if not (absent and self._waiting and (now_us := self._consumed.get(table_in(main)))):
+        if not (absent and self._waiting and (from_us := self._consumed.get(table_in(main)))):
             return set()
-        times = {(head.upload, head.first): at_us for head, at_us in (yield from self._waiting(main, now_us)).items()}
+        times = {(head.upload, head.first): at_us for head, at_us in (yield from self._waiting(main, from_us)).items()}
         awaited = absent & times.keys()
         self._first_kept_us = min([self._first_kept_us, *(times[value] for value in awaited)])
         return awaited

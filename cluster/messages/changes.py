@@ -101,7 +101,7 @@ class AskEntries(Message):
 
 
 class ConsumedTables(Message):
-    """The `tables` that have consumer groups, at a `version` of the list of groups. Response: `Pong`."""
+    """The `tables` with consumer groups, at a `version` of the list of groups. Response: `ClockReading`."""
 
     gate: ClassVar[Gate] = KEPT_CHANGES
 

@@ -16,7 +16,6 @@ IS_UNSURE = 4  # this replica can't determine the newest item, or whether there 
 # Only in a brief answer:
 HOLDS_ROWS = 8  # it has rows that were not wiped, in any tier; they may be deleted or expired
 IS_PURGING = 16  # this replica has yet to remove wiped rows, so it does not report whether there are others
-IS_CONSUMED: Annotated[int, KEPT_CHANGES] = 32  # it has the parts of a table with consumer groups
 
 
 class AskOwners(Message):
@@ -49,7 +48,8 @@ class OwnersList(Message):
     `incarnations`: as in `Versions`.
 
     Only in a brief answer: `written`: int64, the time of the last write up to `versions`, 0 without `HOLDS_ROWS` or if
-    it is unknown; `now_us`: the replica's clock. Both are microseconds since 1970.
+    it is unknown; `now_us`: the replica's clock; `waiting_us`: unless 0, these are the parts of a table with consumer
+    groups, for which changes wait from this time on. All are microseconds since 1970.
     """
 
     timelines: list[bytes]
@@ -62,6 +62,7 @@ class OwnersList(Message):
     incarnations: list[int]
     written: bytes = b""
     now_us: int = 0
+    waiting_us: Annotated[int, KEPT_CHANGES] = 0
 
 
 class AskTableChanges(Message):

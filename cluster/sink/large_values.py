@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from ..blocks.erasure_rounds import CHANGES_SHARE, POPPED_SHARE
+from ..blocks.erasure_rounds import POPPED_SHARE
 from ..consumers.waiting import waiting_heads
 from ..errors import TimeTierError
 from ..keys import is_parts_table, main_table, parts_table
@@ -28,9 +28,11 @@ def collect_parts(run: SinkRun, erase_within_s: float, *, purge: bool) -> Script
     patience_s = min(PURGE_PATIENCE_S if purge else ABANDONED_S, within_s * _PATIENCE_SHARE)
     popped_s = 0.0 if purge else min(run.settings.keys_for_s, within_s * POPPED_SHARE)
 
-    def waiting(timeline: bytes, now_us: int) -> Script[dict[Head, int]]:
-        kept_s = min(within_s * CHANGES_SHARE, run.spared_changes_s() if purge else math.inf, now_us / 1e6)
-        return (yield from waiting_heads(run.view, timeline, now_us - int(kept_s * 1e6))) if kept_s else {}
+    def waiting(timeline: bytes, from_us: int) -> Script[dict[Head, int]]:
+        if purge and not run.spared_changes_s():
+            return {}
+        purged_us = (run.settings.purges_changes_us or 0) if purge else 0
+        return (yield from waiting_heads(run.view, timeline, max(from_us, purged_us)))
 
     collector = Collector(run.view, run.settings.write_timeout_s, patience_s, popped_s, waiting)
     try:

@@ -8,7 +8,7 @@ that has never had a group sends nothing.
 from __future__ import annotations
 
 from ..keys import bucket_of, bucket_prefix, split_item_key, split_timeline
-from ..messages import KEPT_CHANGES, PUT, ConsumedTables, Pong
+from ..messages import KEPT_CHANGES, PUT, ClockReading, ConsumedTables
 from ..replica.state.core import Core
 from ..replica.state.loops import newest_rows
 from ..replica.state.row_kinds import META
@@ -58,7 +58,7 @@ class Announcer:
         if asked := [name for name in others if due.get(name, 0.0) <= node.now()]:
             answers = yield [Call(name, self._consumed, _TIMEOUT_S) for name in asked]
             for name, answer in zip(asked, answers, strict=True):
-                due[name] = node.now() + (AGAIN_S if isinstance(answer, Pong) else RETRY_S)
+                due[name] = node.now() + (AGAIN_S if isinstance(answer, ClockReading) else RETRY_S)
         if due is self._due:
             self._next_at = min([due[name] for name in others], default=node.now() + AGAIN_S)
 

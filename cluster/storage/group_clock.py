@@ -19,6 +19,9 @@ from one who did. It stores with that time whether it has seen a jump.
 | without a time | what its peers expect |
 | in a new group | what the first group expects (`clock_monitor.py`); only that one begins with its clocks |
 
+**What was dated before a jump keeps its age.** A replica remembers the *eras* of the time for writes, so that changes
+wait for consumer groups by its uptime. A confirmation ends that, since the machine may have been frozen.
+
 All times in here are kept as *offsets*: microseconds since 1970, minus the uptime. An offset is constant while its
 clock runs normally.
 """
@@ -26,8 +29,10 @@ clock runs normally.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from ..messages import CLOCK_TOLERANCE_US
 from ..scripting.clocks import MAX_DOWNTIME_US, MAX_STEP_US
@@ -36,6 +41,15 @@ from ..support.majority import majority_of
 _READING_PERIOD_US = 2_000_000
 _SILENT_US = 3 * _READING_PERIOD_US  # a running peer sends something in each period
 _NOISE_US = 100_000  # a clock that has moved by less is not worth comparing all clocks again
+_MOST_ERAS = 16
+
+
+class Era(NamedTuple):
+    """Between two jumps, writes got the times from `first_us` to `last_us`, from a clock with this `offset`."""
+
+    offset: int
+    first_us: int
+    last_us: int
 
 
 @dataclass(slots=True)
@@ -60,6 +74,7 @@ class GroupClock:
     `needs_operator`: no peer's word ends the present jump.
     `is_first`: whether its group is the cluster's first. Any other may be born during a jump.
     `is_stop_measured`: the machine's uptime confirms the time since the last process, so that no stop is too long.
+    `last_era`: that of an earlier process with the same uptime, if the clock has jumped since.
     """
 
     def __init__(
@@ -70,6 +85,7 @@ class GroupClock:
         *,
         is_first: bool = True,
         is_stop_measured: bool = False,
+        last_era: Era | None = None,
     ) -> None:
         self.own_us = wall_us
         self.guards_jumps = True
@@ -87,6 +103,9 @@ class GroupClock:
         self._earlier = self._later = 0  # a majority of the clocks is no earlier than this, and no later than that
         self._follows = False  # whether the expected time has followed the clocks
         self._correction_us = 0
+        self._eras = deque([last_era] if last_era else [], maxlen=_MOST_ERAS)  # that have ended
+        self._for_writes: int | None = None
+        self._era_began_us = 0
 
     # ---- the time
 
@@ -96,6 +115,10 @@ class GroupClock:
         if abs(own_us - self._uptime_us() - self._own) > _NOISE_US:
             self._compare()
         return own_us + self._correction_us
+
+    def former_clocks(self) -> list[tuple[int, range]]:
+        """Return for each era that has ended what its clock would show now, and the times that it has given."""
+        return [(self._uptime_us() + offset, range(first, last + 1)) for offset, first, last in self._eras]
 
     def deletion_time_us(self) -> int:
         """Return the time by which the replica deletes. Without `guards_jumps` only idempotency keys depend on it."""
@@ -173,6 +196,8 @@ class GroupClock:
     def confirm(self) -> None:
         """Accept the time on which a majority of the clocks agree, however far it is from the expected time."""
         self._compare(is_confirmed=True)
+        self._eras.clear()
+        self._era_began_us = 0
 
     def _may_learn(self) -> bool:
         if self._expected is None:
@@ -206,6 +231,15 @@ class GroupClock:
         for_writes = self._later if self._expected is None else max(self._later, self._expected)
         correction_us = for_writes - int(self._own)
         self._correction_us = correction_us if abs(correction_us) > CLOCK_TOLERANCE_US else 0
+        self._note_era(for_writes)
+
+    def _note_era(self, for_writes: int) -> None:
+        before, self._for_writes = self._for_writes, for_writes
+        if before is not None and abs(for_writes - before) > MAX_STEP_US:
+            # The replicas of a group don't see a jump at the same moment.
+            uptime_us = self._uptime_us()
+            self._eras.append(Era(before, self._era_began_us, uptime_us + before + MAX_STEP_US))
+            self._era_began_us = uptime_us + for_writes - MAX_STEP_US
 
     def _may_follow(self) -> bool:
         """Return whether the time on which the clocks agree needs no confirmation."""

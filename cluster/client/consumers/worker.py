@@ -16,6 +16,7 @@ from ...catalog.change_waits import LONGEST_WAIT_S
 from ...consumers.behind import MOST_OWNERS, Owner, OwnersBehind
 from ...consumers.group_calls import MOST_AT_ONCE, SLOW, Heartbeat, Noted, NotesPlace, OwnerChanges
 from ...consumers.state import Delivery, Options, Outcome, Phase, Save, WorkerState
+from ...consumers.sweeps import report_of_loss
 from ...errors import InvalidRequest, Rejected, TimeTierError, Unavailable, VersionConflict
 from ...keys import owner_bytes, owner_text, timeline_key
 from ...support.backoff import Backoff
@@ -414,9 +415,13 @@ class Worker:
                 return
             finally:
                 overdue.cancel()
+        portion = long._replace(version=portion.version, changes=portion.changes, is_long=False)
+        if report := report_of_loss(portion):
+            with suppress(TimeTierError):  # a figure must hold up no work
+                await self._calls.read(behind.lease.generation, [report], True)
         if not backlog.covers(portion.version):
             del behind.backlogs[owner.name]
-        self._arrived(behind, owner, long._replace(version=portion.version, changes=portion.changes, is_long=False))
+        self._arrived(behind, owner, portion)
 
     def _pass_backlogs(self, behind: OwnersBehind) -> None:
         behind.pass_backlogs()

@@ -31,13 +31,13 @@ from ...keys import (
     main_table,
     split_item_key,
     split_timeline,
+    table_in,
     timestamp_floor,
 )
 from ...messages import (
     DELETE,
     HAS_MORE,
     HOLDS_ROWS,
-    IS_CONSUMED,
     IS_OPEN,
     IS_PURGING,
     IS_UNSURE,
@@ -247,6 +247,9 @@ class OwnerLists:
         message = answer.message(self._core.incarnations())
         if is_brief:
             message.written, message.now_us = answer.written(), self._core.deletion_time_us()
+            table = table_in(answer.names[0]) if answer.names else b""
+            if is_parts_table(table) and self._core.kept.is_consumed(main_table(table)):
+                message.waiting_us = max(1, self._core.kept.oldest_us())
         return message, answer.after
 
     def _current(self, meta_rows: list[_KeyedMeta]) -> list[Timeline]:
@@ -296,7 +299,6 @@ class OwnerLists:
             last_write_us(core.engine, timeline, self._last_records.get(timeline.key)) if flags == HOLDS_ROWS else 0
         )
         flags |= IS_OPEN * (timeline.accepted != NO_BALLOT)
-        flags |= IS_CONSUMED * (is_parts_table(table) and core.kept.is_consumed(main_table(table)))
         return _Facts(flags, summary.horizon, _Count(rows=_SEEK_ROWS if written else 1), written)
 
     def _count(self, timeline: Timeline, horizon: int) -> _Count:

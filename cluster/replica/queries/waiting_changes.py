@@ -19,8 +19,7 @@ def waiting_changes(core: Core, step: LogStep, key: bytes, version: int, since_u
     timeline = core.timeline(key)
     if since_us > core.wall_us() + CLOCK_TOLERANCE_US:
         since_us = 0  # the clocks were wrong then
-    # A group with a position has existed, whatever the clock of the next write's replica showed.
-    earliest_us = max(since_us - (CLOCK_TOLERANCE_US if version else 0), core.kept.young_times().start)
+    earliest_us = max(since_us, core.kept.oldest_us())
     entries: list[WatchedEntry] = []
     for entry in core.kept.after(timeline, version):
         if not (

@@ -44,6 +44,7 @@ from .timeline import Timeline
 
 CONSUMED_KEY: Annotated[bytes, KEPT_CHANGES] = FACT + b"consumed"
 ROW_ENTRIES, ROW_BYTES = 256, 256 << 10  # a row ends with the entry that reaches one of these
+SWEEPS = 8  # within `changes_for_s`
 _ITEM_BYTES = 32  # beside its value
 
 encode_entries = msgspec.msgpack.Encoder().encode
@@ -89,7 +90,8 @@ class KeptChanges:
     """The kept entries of one replica.
 
     `consumed`: None if it has never heard of a group. `has_rows`: False if it surely keeps nothing. From its node:
-    `lacks_room`, while nothing is to be kept; `erased_at`, the version of a timeline's last erasure, or 0.
+    `lacks_room`, while nothing is to be kept; `erased_at`, the version of a timeline's last erasure, or 0;
+    `former_clocks`, see `GroupClock`.
     """
 
     def __init__(self, core: ReplicaState) -> None:
@@ -98,6 +100,7 @@ class KeptChanges:
         self.has_rows = row is not None
         self.lacks_room = False
         self.erased_at: Callable[[bytes], int] = lambda _timeline: 0
+        self.former_clocks: Callable[[], list[tuple[int, range]]] = list
         self._core = core
         self._tables = frozenset(self.consumed.tables if self.consumed else ())
 
@@ -115,13 +118,32 @@ class KeptChanges:
         return bool(self._tables) and table_in(timeline) in self._tables
 
     def young_times(self) -> range:
-        """Return the times of the entries that are kept now.
+        """Return the times of the entries that are kept now, by the present clock.
 
-        It goes by the clocks even after a jump that nobody has confirmed: that may have been a long stop, and erasure
-        comes first. For the same reason, a clock that was ahead adds only half of the time.
+        That counts even if it is unconfirmed after a stop, whose length nothing else tells: erasure comes first. For
+        the same reason, a clock that was ahead adds only half of the time.
         """
         now_us, keep_us = self._core.wall_us(), int(self._core.settings.changes_for_s * 1e6)
         return range(now_us - keep_us, now_us + keep_us // 2)
+
+    def times_before_jumps(self) -> list[range]:
+        """Return further times of entries that are kept: the uptime shows them to be young, although the clock doesn't.
+
+        If the clock has gone back, it will give these times again. They end two sweeps before it can take them for its
+        own, or they would be kept twice.
+        """
+        if not (clocks := self.former_clocks()):
+            return []
+        young, keep_us, found = self.young_times(), int(self._core.settings.changes_for_s * 1e6), []
+        for now_us, given in clocks:
+            first_us = max(given.start, now_us - keep_us)
+            found.append(range(first_us, min(given.stop, young.start)))
+            found.append(range(max(first_us, young.stop + 2 * keep_us // SWEEPS), given.stop))
+        return [times for times in found if times]
+
+    def oldest_us(self) -> int:
+        """Return the earliest time of which entries are kept."""
+        return min(times.start for times in (self.young_times(), *self.times_before_jumps()))
 
     # ---- writing
 
@@ -135,7 +157,7 @@ class KeptChanges:
                 self._put(timeline.key, iter(at_hand))
                 return
             last = self._core.engine.get(log_key(timeline.key, floor))
-            if last is None or decode_record(last).written >= self.young_times().start:  # not so if its items sink
+            if last is None or decode_record(last).written >= self.oldest_us():  # not so if its items sink
                 self._put(timeline.key, self._logged(timeline.key, timeline.floor, floor))
 
     def take_copies(self, timeline: bytes, entries: list[WatchedEntry], expiries: list[WatchedEntry]) -> None:
@@ -163,9 +185,9 @@ class KeptChanges:
             self.has_rows = True
 
     def _put(self, timeline: bytes, entries: Iterator[WatchedEntry]) -> None:
-        young, run, size = self.young_times(), list[WatchedEntry](), 0
+        young, others, run, size = self.young_times(), self.times_before_jumps(), list[WatchedEntry](), 0
         for entry in entries:
-            if entry.written in young:
+            if entry.written in young or any(entry.written in times for times in others):
                 if run and (size >= ROW_BYTES or len(run) >= ROW_ENTRIES or not follows(entry, run[-1].version)):
                     self._put_row(timeline, run)
                     run, size = [], 0
@@ -197,7 +219,7 @@ class KeptChanges:
 
     def first_since(self, timeline: Timeline, version: int, since_us: int) -> WatchedEntry | None:
         """Return the first entry after a version that is young, and not from before a time. It reads only a few."""
-        since_us, versions = max(since_us, self.young_times().start), range(version, timeline.chosen)
+        since_us, versions = max(since_us, self.oldest_us()), range(version, timeline.chosen)
 
         def is_late(after: int) -> bool:
             entry = next(self.after(timeline, after), None)

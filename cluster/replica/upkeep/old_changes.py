@@ -16,11 +16,9 @@ from ...keys import bucket_of
 from ...messages import CLOCK_TOLERANCE_US
 from ..state.core import Core
 from ..state.engine import NAME, VALUE
-from ..state.kept_changes import decode_entries, encode_entries
+from ..state.kept_changes import SWEEPS, decode_entries, encode_entries
 from ..state.row_kinds import KEPT, end_of
 from ..state.rows import VERSION_BYTES, prefix_end, version_of
-
-SWEEPS = 8  # within `changes_for_s`
 
 
 class OldChanges:
@@ -38,7 +36,7 @@ class OldChanges:
         if self._running is None:
             if not kept.has_rows:
                 return False
-            now_us, reasons = core.wall_us(), (kept.consumed, kept.lacks_room)
+            now_us, reasons = core.wall_us(), (kept.consumed, kept.lacks_room, len(kept.former_clocks()))
             if reasons == self._reasons and abs(now_us - self._began_us) < core.settings.changes_for_s * 1e6 / SWEEPS:
                 return False
             self._running, self._began_us, self._reasons = self.sweep(), now_us, reasons
@@ -56,13 +54,13 @@ class OldChanges:
                 timeline = name[1:-VERSION_BYTES]
                 erased = self._erased_at(timeline)
             young = kept.young_times() if self._is_wanted(timeline) else range(0)
+            others = kept.times_before_jumps() if young and purged_us <= young.start else []
             # A purge can't tell how old an entry is that a wrong clock has dated ahead.
             end_us = min(young.stop, core.wall_us() + CLOCK_TOLERANCE_US) if purged_us > young.start else young.stop
             times = range(max(young.start, purged_us), end_us)
+            waits = [one.version >= erased and any(one.written in its for its in (times, *others)) for one in entries]
             # A gap would make the entries before it useless.
-            first = max(
-                (n + 1 for n, one in enumerate(entries) if one.written not in times or one.version < erased), default=0
-            )
+            first = max((n + 1 for n, does in enumerate(waits) if not does), default=0)
             if first == len(entries):
                 core.engine.delete(name)
             elif first:
@@ -71,7 +69,8 @@ class OldChanges:
                 written_us = min([entry.written for entry in entries[first:]])
                 oldest_us = min(written_us, oldest_us or written_us)
                 # Else later ones may have earlier times, or be dated ahead.
-                if written_us > times.start + 2 * CLOCK_TOLERANCE_US and end_us == young.stop:
+                is_in_order = end_us == young.stop and not kept.former_clocks()
+                if is_in_order and written_us > times.start + 2 * CLOCK_TOLERANCE_US:
                     at = prefix_end(KEPT + timeline)
             yield True
         if kept.has_rows and oldest_us is None:

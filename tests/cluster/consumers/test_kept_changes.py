@@ -67,7 +67,8 @@ def kept(cluster):
 
 async def purge(cluster, purges_changes_us=None):
     settings = replace(SINK, purges_changes_us=purges_changes_us)
-    options = {"run": "purge", "now_us": cluster.now_us(), "erase_within_s": WITHIN_S, "purge": True}
+    now_us = cluster.now_us() + cluster.skew_us[0]
+    options = {"run": "purge", "now_us": now_us, "erase_within_s": WITHIN_S, "purge": True}
     report = await cluster.run(sink(cluster.store.view, [], settings=settings, **options))
     assert report.purged, report.errors
     return report
@@ -394,6 +395,132 @@ def test_one_wrong_clock_drops_no_change(tmp_path):
         assert await drain(cluster) == {"a": [b"1", b"2"]}
 
     play(tmp_path, main)
+
+
+@pytest.mark.parametrize(("skew_s", "is_silent"), [(-4, False), (4, False), (-4, True)])
+def test_a_group_begins_at_the_same_change_whichever_clock_dates_it(tmp_path, skew_s, is_silent):
+    async def main(cluster):
+        owners = {cluster.first_replica(owner): owner for owner in "abcdefghijkl"}
+        partition = Group(cluster.store.view, "t", "g").positions.timelines[0]
+        exact = cluster.names.index(cluster.store.view.routing.storage_order(partition)[0])
+        off = (exact + 1) % 3
+        owner, cluster.skew_us[off] = owners[off], skew_s * 1_000_000
+        await asyncio.sleep(HEARD_S)
+
+        def intercept(node, message):
+            if is_silent and node == cluster.names[off] and isinstance(message, ConsumedTables):
+                raise Unavailable("not now")
+
+        cluster.intercept = intercept
+        await put_each(cluster, owner, b"secret", b"before")
+        async with cluster.table.consume("g"):
+            cluster.intercept = lambda *_: None
+        for value in (b"paid", b"shipped"):
+            await cluster.table.put(owner, OLD + 1, value)
+        await asyncio.sleep(1)
+        await pass_time(cluster)
+        assert await drain(cluster) == {owner: [b"before", b"paid", b"shipped"]}
+
+    play(tmp_path, main, buckets=1)
+
+
+def test_a_group_amid_the_items_from_before_it_gets_no_kept_value_of_that_time(tmp_path):
+    async def main(cluster):
+        await cluster.table.put("a", OLD + 1, b"first")
+        await put_each(cluster, "a", b"secret", b"last")
+        async with cluster.table.consume("g", max_changes=1) as consumer:
+            await (await anext(consumer)).done()
+        await pass_time(cluster)
+        assert await drain(cluster) == {"a": [b"last"]}
+
+    play(tmp_path, main, replicas=1)
+
+
+@pytest.mark.parametrize(("days", "retention"), [(5, 0), (30, 1_000 * DAY_US), (-30, 0)])
+def test_changes_wait_through_a_jump_of_all_clocks_and_go_in_true_time(tmp_path, days, retention):
+    async def main(cluster):
+        await drain(cluster)
+        await put_each(cluster, "a", b"before", LARGE, b"1")
+        await pass_time(cluster)
+        await cluster.set_all_clocks(days * DAY_US)
+        assert (await cluster.sink(OLD - DAY_US, erase_within_s=WITHIN_S)).deleted_parts == 0
+        await pass_time(cluster, days=2)
+        await put_each(cluster, "a", b"after", b"2")
+        await pass_time(cluster, days=1)
+        assert await drain(cluster) == {"a": [b"before", LARGE, b"1", b"after", b"2"]}
+        await pass_time(cluster, days=1)
+        assert b"before" not in kept(cluster) and b"after" in kept(cluster)
+        await pass_time(cluster, days=2)
+        assert not kept(cluster)
+
+    play(tmp_path, main, replicas=1, retention=retention)
+
+
+def test_changes_wait_when_all_clocks_jump_and_are_corrected(tmp_path):
+    async def main(cluster):
+        await drain(cluster)
+        for skew_us in (30 * DAY_US, 0):
+            await put_each(cluster, "a", b"paid", b"shipped")
+            await cluster.set_all_clocks(skew_us)
+        await pass_time(cluster, days=3)
+        assert await drain(cluster) == {"a": [b"paid", b"shipped"] * 2}
+        await pass_time(cluster, days=1)
+        assert not kept(cluster)
+
+    play(tmp_path, main)
+
+
+@pytest.mark.parametrize("end", ["confirmed", "stopped", "purged"])
+def test_erasure_comes_first_if_a_jump_may_be_time_that_has_passed(tmp_path, end):
+    async def main(cluster):
+        await drain(cluster)
+        await put_each(cluster, "a", LARGE, b"2")
+        await pass_time(cluster)
+        await cluster.set_all_clocks(5 * DAY_US)
+        assert kept(cluster)
+        if end == "purged":
+            assert (await purge(cluster, cluster.now_us() + 4 * DAY_US)).deleted_parts == 2
+        else:
+            await (cluster.confirm() if end == "confirmed" else restarted(cluster))
+        assert not kept(cluster)
+
+    play(tmp_path, main, replicas=1)
+
+
+def test_a_plain_purge_drops_no_change_that_was_made_after_it_began(tmp_path):
+    async def main(cluster):
+        await drain(cluster)
+        await put_each(cluster, "early", b"secret", LARGE, b"last")
+        await asyncio.sleep(10)
+        began_us = cluster.now_us()
+        await asyncio.sleep(10)  # as while it waits for running groups
+        await put_each(cluster, "late", b"paid", LARGE, b"shipped")
+        assert (await purge(cluster, began_us)).deleted_parts == 2
+        assert b"secret" not in kept(cluster) and await cluster.run(lost_owners(cluster.store.view)) == {"t/g": 1}
+        assert await drain(cluster) == {"early": [b"last"], "late": [b"paid", LARGE, b"shipped"]}
+
+    play(tmp_path, main, replicas=1)
+
+
+@pytest.mark.parametrize("has_later_deletion", [False, True])
+def test_a_worker_that_comes_before_any_measurement_counts_replaced_items(tmp_path, has_later_deletion):
+    async def main(cluster):
+        table = cluster.table
+        await drain(cluster)
+        await table.put_many([(owner, OLD + at, b"") for owner in ("long", "whole") for at in range(1, 150)])
+        await table.put("short", OLD + 1, b"")
+        for owner in ("long", "short"):
+            await put_each(cluster, owner, b"paid", b"shipped")
+        await cluster.sink(NOW_US + DAY_US)
+        await pass_time(cluster, days=4)
+        for owner in ("long", "short") if has_later_deletion else ():
+            await table.delete(owner, OLD + 1)
+        await pass_time(cluster)
+        assert b"paid" not in (await drain(cluster))["long"]
+        (lag,) = await cluster.run(measure_groups(cluster.store.view))
+        assert (lag["lost_owners"], lag["gap_owners"]) == (2, 0)
+
+    play(tmp_path, main, replicas=1)
 
 
 def test_changes_that_all_clocks_have_dated_ahead_do_not_outlast_erasure(tmp_path):

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from timetier.cluster.catalog import change_waits, table_changes
 from timetier.cluster.client.consumers import backlogs, worker
-from timetier.cluster.consumers import behind, group_calls, portions, positions, sweeps
+from timetier.cluster.consumers import beginning, behind, group_calls, portions, positions, sweeps
 from timetier.cluster.errors import OutcomeUnknown, Unavailable
 from timetier.cluster.keys import item_key, split_item_key, timeline_key
 from timetier.cluster.messages import PUT
@@ -59,6 +59,7 @@ def tighten_consumers(patch: pytest.MonkeyPatch) -> None:
         return portion._replace(changes=_Logged(portion.changes))
 
     patch.setattr(portions, "_from_log", from_log)
+    patch.setattr(beginning, "MOST_SKEW_US", 0)  # its clocks differ by more than a run lasts
     patch.setattr(kept_changes, "ROW_ENTRIES", 2)
     patch.setattr(sweeps, "PORTION_GAPS", 2)
     patch.setattr(table_changes, "PAGE_TIMELINES", 2)
