@@ -25,7 +25,7 @@ from ..timelines.deleted_spans import DeletedSpans, bound_position, span_of
 from ..timelines.fences import NO_ITEM_KEY
 from .base import DELETE, ERASE, PUT, WIPE
 
-MOST_SPANS = 16
+MOST_SPANS = MOST_EMPTY = 16
 SUMMARY_BATCHES = Gate(8)
 
 Entry = tuple[int, bytes | None, Sequence[bytes]]
@@ -72,7 +72,7 @@ class Batches(msgspec.Struct, array_like=True, omit_defaults=True):
         """Return it after further entries, given by version and keys."""
         batches, (low, high) = self, self._bounds()
         for version, keys in puts:
-            if high and min(keys) < high and max(keys) >= low:
+            if high and keys and min(keys) < high and max(keys) >= low:
                 batches, high = Batches(batches.version), b""
             if len(keys) > 1:
                 batches = batches._with_batch(version, min(keys), max(keys))
@@ -99,7 +99,8 @@ class DeletionSummary(msgspec.Struct, array_like=True, omit_defaults=True):
 
     `cleared`: the last entry that has deleted the whole timeline. `spans`: the deletions since then. `unknown`: the
     last entry since then that may have deleted anything. `ranges`: entries whose spans `condense` has left out, since
-    the timeline's deleted spans have them. `batches`: None if all so far are in doubt.
+    the timeline's deleted spans have them. `batches`: None if all so far are in doubt. `empty`: the last entries
+    that have changed nothing, since any deletion.
     """
 
     through: int = 0
@@ -108,6 +109,7 @@ class DeletionSummary(msgspec.Struct, array_like=True, omit_defaults=True):
     unknown: int = 0
     ranges: list[int] = []
     batches: Annotated[Batches | None, SUMMARY_BATCHES] = None
+    empty: Annotated[tuple[int, ...], SUMMARY_BATCHES] = ()
 
     def encode(self) -> bytes:
         return _encoder.encode(self)
@@ -135,6 +137,11 @@ class DeletionSummary(msgspec.Struct, array_like=True, omit_defaults=True):
             if kinds and keys and kinds.count(PUT) == len(kinds):
                 puts.append((version, keys))
                 continue
+            if kinds and len(keys) == 1 and keys[0] == NO_ITEM_KEY:
+                puts.append((version, ()))
+                self.empty = (*self.empty, version)[-MOST_EMPTY:]
+                continue
+            self.empty = ()
             self.batches, puts, before = None, [], version
             if kinds is None:
                 instants = self._without_expired(keys[0], instants)
@@ -174,8 +181,15 @@ class DeletionSummary(msgspec.Struct, array_like=True, omit_defaults=True):
         self.ranges = sorted({span.version for span in known})
         others = [span for span in self.spans if span not in known]
         self.spans = [_hull(others)] if len(others) > 1 else others
-        if others or deleted_spans:
-            self.batches = None  # there is no room for both
+
+    def fit(self, room: int) -> None:
+        """Leave out what only spares watches a restart, as far as it makes the encoding longer than `room` bytes."""
+        while self.empty and len(self.encode()) > room:
+            self.empty = self.empty[1:]
+        if self.batches and len(self.encode()) > room:
+            self.batches = Batches(max(self.batches.doubted, self.batches.version))
+        if len(self.encode()) > room:
+            self.batches = None
 
     def expand(self, wiped: int, deleted_spans: DeletedSpans) -> None:
         """Turn `ranges` into spans again, given what the timeline has now. It drops deleted spans up to `wiped`."""

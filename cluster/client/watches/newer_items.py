@@ -3,7 +3,8 @@
 The items come in the order of their versions, as for a consumer group (`../consumers/backlogs.py`). But a watch gets
 each change or a restart, so they serve only if they are all that was written:
 
-1. Each version has items. One that has none was replaced, has expired, or is not of this history.
+1. Each version has items, or is known to have changed nothing. Else it was replaced, has expired, or is not of this
+   history.
 2. The timeline's summary shows no deletion, and no batch that may have lost an item (`messages/deletion_summary.py`).
    It must be no older than the items, since these may change while they are read.
 """
@@ -24,11 +25,11 @@ from ...consumers.portions import later_spans, read_entries
 from ...consumers.positions import Place
 from ...errors import Unavailable
 from ...keys import item_key, owner_in
-from ...messages import PUT, WatchedEntry
+from ...messages import DELETE, PUT, WatchedEntry
 from ...messages.deletion_summary import DeletionSummary
 from ...scripting.drive import drive
 from ...scripting.view import View
-from ...transport.changes import Change
+from ...timelines.fences import NO_ITEM_KEY
 from ...transport.pages import Page
 from ...transport.read_requests import ItemResults, ReadQueries
 from ...transport.spans import TimelineSpan
@@ -100,8 +101,10 @@ class NewerItems:
         async with self._room():
             portion = await backlog.portion_after(position, None, keeps_keys=False)
             logs = await self._logs_if_only_added(place, heads.version)
-        entries = _unbroken_entries(position, portion.changes)
-        if logs is None or position + len(entries) < min(portion.version, logs.floor):
+        if logs is None:
+            return []
+        entries = _unbroken_entries(portion, logs.summary.empty)
+        if position + len(entries) < min(portion.version, logs.floor):
             return []
         if portion.version < logs.floor:
             self._begun[timeline] = begun
@@ -127,13 +130,16 @@ class NewerItems:
         return None
 
 
-def _unbroken_entries(position: int, puts: Sequence[Change]) -> list[WatchedEntry]:
-    """Return the entries of some puts after a position, up to the first version that has none."""
+def _unbroken_entries(portion: OwnerChanges, empty: Sequence[int]) -> list[WatchedEntry]:
+    """Return the entries of a portion, up to the first version that has no puts and is not among the `empty` ones."""
     entries: list[WatchedEntry] = []
-    for version, grouped in groupby(puts, attrgetter("version")):
-        if version != position + len(entries) + 1:
+    puts = {version: list(its) for version, its in groupby(portion.changes, attrgetter("version"))}
+    for version in range(portion.position + 1, portion.version + 1):
+        if its := puts.get(version):
+            keys, values = [item_key(put.timestamp, put.id) for put in its], [put.value for put in its]
+            entries.append(WatchedEntry(version, its[0].written_us, bytes((PUT,)) * len(its), keys, values))
+        elif version in empty:
+            entries.append(WatchedEntry(version, 0, bytes((DELETE,)), [NO_ITEM_KEY], [b""]))
+        else:
             break
-        its = list(grouped)
-        keys, values = [item_key(put.timestamp, put.id) for put in its], [put.value for put in its]
-        entries.append(WatchedEntry(version, its[0].written_us, bytes((PUT,)) * len(its), keys, values))
     return entries

@@ -10,13 +10,16 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from ...keys import is_system
 from ...messages.deletion_summary import SUMMARY_BATCHES, DeletionSummary, Entry
+from ...timelines.deleted_spans import encode_spans
 from ...timelines.fences import is_expiry
 from .core import Core
-from .rows import Record, decode_record, log_entry, log_key
+from .rows import VERSION_BYTES, Record, decode_record, log_entry, log_key
 from .timeline import Timeline
 
 _Entry = tuple[int, Record]  # a chosen record with its version
 _BYTES_WITHOUT_SPANS = 12  # a summary of up to this size is not worth condensing
+_NAME_BYTES = 55  # of a row's name, if table and owner have 45
+_FLAT_BYTES = 200 - 65  # less the other fields of a meta row
 
 
 def has_summary(timeline: Timeline) -> bool:
@@ -55,12 +58,19 @@ def condensed(timeline: Timeline) -> bytes:
         return timeline.deletions
     summary = _summary_of(timeline)
     summary.condense(timeline.deleted_spans)
+    summary.fit(_room_for_summary(timeline))
     return summary.encode()
+
+
+def _room_for_summary(timeline: Timeline) -> int:
+    """Return the bytes that a timeline has left. Its name and deleted spans may be in a second row (`wipes.py`)."""
+    size = min(len(timeline.key) + 1, _NAME_BYTES) + len(encode_spans(timeline.deleted_spans))
+    return _FLAT_BYTES - (2 * size + VERSION_BYTES if timeline.wiped or timeline.deleted_spans else size)
 
 
 def _encoded(core: Core, summary: DeletionSummary) -> bytes:
     if not SUMMARY_BATCHES.is_open(core.cluster_version):
-        summary.batches = None
+        summary.batches, summary.empty = None, ()
     return summary.encode()
 
 

@@ -96,6 +96,38 @@ def test_batches_of_appends_that_share_an_instant_are_no_replacements(tmp_path):
     play(tmp_path, main, per_second=1, cold_after=30 * 86_400, window=30 * 86_400)
 
 
+def test_writes_that_have_changed_nothing_are_passed_over(tmp_path, monkeypatch):
+    monkeypatch.setattr(backlogs, "PORTION_CHANGES", 1)
+
+    async def main(cluster):
+        shorten_logs(cluster)
+        for number in range(2):
+            await cluster.table.put_many([("ann", OLD + 2 * number + at, b"batch") for at in range(2)])
+            await cluster.table.delete_range("ann", keep_last=9, idempotency_key=f"nothing {number}")
+        assert (await cluster.table.timeline("ann")).version == 4
+        await outrun_log(cluster, "ann")
+        assert [change.value for change in await resumed(cluster, "ann", 0)] == [b"batch"] * 4 + [b"later"] * 3 * KEPT
+
+    play(tmp_path, main, replicas=1)
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_deletion_that_the_watch_has_had_does_not_matter_when_the_whole_timeline_has_sunk(tmp_path, count):
+    async def main(cluster):
+        table = cluster.table
+        await table.put("ann", OLD, b"deleted")
+        after = await table.delete("ann", OLD)
+        await table.put_many([("ann", OLD + 1 + at, b"missed") for at in range(count)])
+        await cluster.sink(NOW_US + DAY_US)
+        for _ in range(2):
+            cluster.passed_us += DAY_US
+            await asyncio.sleep(3)
+        assert all(timeline.log_low > timeline.chosen for timeline in stored(cluster, "ann"))
+        assert [change.value for change in await resumed(cluster, "ann", after)] == [b"missed"] * count
+
+    play(tmp_path, main, replicas=1)
+
+
 def test_whatever_the_items_do_not_show_leads_to_a_restart(tmp_path):
     async def main(cluster):
         table = cluster.table

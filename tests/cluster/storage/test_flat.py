@@ -21,10 +21,11 @@ from timetier.cluster.replica.state.core import Core
 from timetier.cluster.replica.state.row_kinds import DIRECTORY
 from timetier.cluster.replica.state.sink_bounds import table_prefix_of
 from timetier.cluster.timelines.deleted_spans import span_key
+from timetier.cluster.timelines.fences import NO_ITEM_KEY
 
 ITEMS = 12
 NOW = 1_700_000_000_000_000
-WAYS = ("sunk", "shortened", "expired", "items", "spans", "wiped")
+WAYS = ("sunk", "shortened", "expired", "items", "spans", "wiped", "watched")
 CONSTANT_BYTES = 1_000  # facts of the replica, and summaries of its buckets
 DIRECTORY_BYTES = 300  # the directory of a table's links in a bucket, with one link of one owner and one block
 
@@ -52,6 +53,8 @@ async def live_and_go(cluster: StorageCluster, way: str) -> bytes:
         await write(cluster, timeline, PUT, key, bytes(100))
     for key in keys if way in ("items", "spans") else ():
         await write(cluster, timeline, *((DELETE, key) if way == "items" else (ERASE, span_key(key, key + b"\x00"))))
+    for key in [*keys, *[NO_ITEM_KEY] * 20] if way == "watched" else ():  # they fill the summary for watches
+        await write(cluster, timeline, DELETE, key)
     if way == "wiped":
         await write(cluster, timeline, WIPE, b"")
     if way == "expired":
