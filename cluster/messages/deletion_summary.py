@@ -21,12 +21,14 @@ import msgspec
 from ..gates import Gate
 from ..keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, split_item_key, timestamp_floor
 from ..timelines.appends import append_id
-from ..timelines.deleted_spans import DeletedSpans, bound_position, span_of
+from ..timelines.deleted_spans import NO_SPAN, DeletedSpans, bound_position, span_key, span_of
 from ..timelines.fences import NO_ITEM_KEY
 from .base import DELETE, ERASE, PUT, WIPE
 
-MOST_SPANS = MOST_EMPTY = 16
+MOST_SPANS = 16
 SUMMARY_BATCHES = Gate(8)
+MOST_EMPTY: Annotated[int, SUMMARY_BATCHES] = 16
+_NO_CHANGE = {(DELETE, NO_ITEM_KEY), (ERASE, span_key(*NO_SPAN))}
 
 Entry = tuple[int, bytes | None, Sequence[bytes]]
 """Version, kinds and keys of a chosen entry. It has no keys if they are no longer known. An expiry has no kinds."""
@@ -137,7 +139,7 @@ class DeletionSummary(msgspec.Struct, array_like=True, omit_defaults=True):
             if kinds and keys and kinds.count(PUT) == len(kinds):
                 puts.append((version, keys))
                 continue
-            if kinds and len(keys) == 1 and keys[0] == NO_ITEM_KEY:
+            if kinds and len(keys) == 1 and (kinds[0], keys[0]) in _NO_CHANGE:
                 puts.append((version, ()))
                 self.empty = (*self.empty, version)[-MOST_EMPTY:]
                 continue

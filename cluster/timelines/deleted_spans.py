@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from ..keys import MAX_ID_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, split_item_key
+from ..keys import MAX_ID_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, split_item_key, timestamp_floor
 
 MAX_DELETED_SPANS = 1_000  # of a timeline
 MAX_BATCH_SPANS = 32  # per request, because each span is compared with all spans and all of the request's items
@@ -133,6 +133,8 @@ def bound_position(bound: bytes) -> tuple[int, bytes] | None:
 
 
 # ---- the key of a mutation of kind `ERASE`, which has no item
+
+NO_SPAN = b"", timestamp_floor(MIN_TIMESTAMP)  # holds no item
 
 
 def span_key(low: bytes, high: bytes) -> bytes:

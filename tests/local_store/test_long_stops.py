@@ -35,7 +35,9 @@ def test_only_the_uptime_of_the_same_boot_confirms_a_week(tmp_path, monkeypatch,
 
 @pytest.mark.parametrize(("cause", "got"), [("a jump", STATES), ("time", STATES[-1:])])
 def test_changes_wait_for_a_group_if_the_uptime_shows_that_no_week_has_passed(tmp_path, monkeypatch, cause, got):
-    with local_in_this_process(tmp_path, {"buckets": 64, "storage": {"log_keep_entries": 16}}) as store:
+    with local_in_this_process(
+        tmp_path, {"buckets": 64, "storage": {"log_keep_entries": 16, "request_id_entries": 16}}
+    ) as store:
         table = store.table("t")
         assert not list(table.consume("job", drain=True, timeout_s=120))
         for value in STATES:

@@ -25,9 +25,9 @@ from collections.abc import Generator
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ...keys import MIN_TIMESTAMP, timestamp_floor
+from ...keys import timestamp_floor
 from ...messages import COUNTING, DELETE, ERASE, FULL, OK, PUT, UNAVAILABLE, UNCHANGED, UNKNOWN, WIPE, replica_of
-from ...timelines.deleted_spans import MAX_DELETED_SPANS, DeletedSpan, span_key, span_of, with_span
+from ...timelines.deleted_spans import MAX_DELETED_SPANS, NO_SPAN, DeletedSpan, span_key, span_of, with_span
 from ..state.core import Core
 from ..state.later_records import records_after
 from ..state.timeline import KeepLast, Timeline, Waiter
@@ -43,7 +43,6 @@ _LINGER_S = 5.0  # a count outlives its requests, which may be on their way back
 _READS_PER_NOTICE = 8  # minimum number of reads before callers are notified that the count is still running
 _MOST_LIMITS = 50_000  # timelines, about 250 bytes each
 _MOST_ENTRIES_WAITED = 32  # entries that a queued append may wait for
-_NO_SPAN = b"", timestamp_floor(MIN_TIMESTAMP)  # holds no item
 
 Mutations = tuple[bytes, list[bytes], list[bytes]]
 """Kinds, keys and values of an entry."""
@@ -376,7 +375,7 @@ def _first(group: list[Waiter], items: int) -> list[Waiter]:
 
 def _span_to(keep: KeepLast, newest: bytes) -> tuple[bytes, bytes]:
     """Return the span to delete, given the key of its newest item (b"": none)."""
-    return (keep.low, newest + b"\x00") if newest else _NO_SPAN
+    return (keep.low, newest + b"\x00") if newest else NO_SPAN
 
 
 def _has_room(timeline: Timeline, span: tuple[bytes, bytes]) -> bool:

@@ -101,9 +101,10 @@ def test_writes_that_have_changed_nothing_are_passed_over(tmp_path, monkeypatch)
 
     async def main(cluster):
         shorten_logs(cluster)
-        for number in range(2):
-            await cluster.table.put_many([("ann", OLD + 2 * number + at, b"batch") for at in range(2)])
-            await cluster.table.delete_range("ann", keep_last=9, idempotency_key=f"nothing {number}")
+        await cluster.table.put_many([("ann", OLD + at, b"batch") for at in (0, 1)])
+        await cluster.table.delete_range("ann", keep_last=9, idempotency_key="too few")
+        await cluster.table.put_many([("ann", OLD + at, b"batch") for at in (2, 3)])
+        assert await cluster.table.pop("ann", OLD - 1, idempotency_key="absent") is None
         assert (await cluster.table.timeline("ann")).version == 4
         await outrun_log(cluster, "ann")
         assert [change.value for change in await resumed(cluster, "ann", 0)] == [b"batch"] * 4 + [b"later"] * 3 * KEPT
