@@ -64,7 +64,8 @@ class LagObserver:
             entries = truth.of(first.timeline).entries
             earliest_us = min([earliest_us, *(one.written for at, one in entries.items() if at > first.position)])
             if last.position < version and not lag["unknown"]:  # it has waited all the time
-                latest_us = max(entries[at + 1].written for at in range(first.position, last.position + 1))
+                following = min(at for at in entries if at > last.position)  # versions may jump
+                latest_us = max(entry.written for at, entry in entries.items() if first.position < at <= following)
                 if since_us > max(latest_us, membership.created_us) + _ROUNDING_US:
                     world.report(TRUE_LAG, f"{last} waits since {latest_us}, not {since_us:.0f}: {lag}")
         if since_us < earliest_us - _ROUNDING_US:
