@@ -81,9 +81,14 @@ class PeerHorizons:
         expired = self._life.replica.intake.expired
         if not expired.needs_peer:
             return _IDLE_S
+        began = self._node.now()
         answer = await drive(self._ask(), self._node.carrier)
-        # A busy peer with many links may be slow, and until it has answered this replica is of little use.
-        self._timeout_s = _ASK_TIMEOUT_S if answer else min(2 * self._timeout_s, _LONGEST_TIMEOUT_S)
+        # A busy peer with many links may be slow, and until it has answered this replica is of little use. Peers that
+        # are down say nothing about that, and a long time-out would only delay the next question after a lost one.
+        if answer:
+            self._timeout_s = _ASK_TIMEOUT_S
+        elif self._node.now() - began >= self._timeout_s:
+            self._timeout_s = min(2 * self._timeout_s, _LONGEST_TIMEOUT_S)
         if answer is not None and not self._is_outdated:
             expired.hear(answer)
         if not (expired.has_heard_none and self._wake.is_set()):  # else the next attempt follows at once

@@ -157,6 +157,24 @@ def test_a_replica_that_has_just_started_hides_no_write(tmp_path: Path) -> None:
     play(tmp_path, steps)
 
 
+def test_peers_that_refuse_at_once_get_no_longer_to_answer(tmp_path: Path) -> None:
+    """Or one lost question would delay each write for as long."""
+
+    async def steps(cluster: ClockedCluster) -> None:
+        def refuse(node: str, message: Message) -> None:
+            if isinstance(message, AskHorizons):
+                asked.append(node)
+                raise Unavailable("not started yet")
+
+        asked: list[str] = []
+        cluster.intercept = refuse
+        await cluster.restart(name := cluster.names[0])
+        await asyncio.sleep(3)
+        assert len(asked) > 4 and cluster.storage[name]._peer_horizons._timeout_s == 1
+
+    play(tmp_path, steps)
+
+
 def test_the_first_write_after_a_start_waits_for_a_peer(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         first, *others = cluster.names
