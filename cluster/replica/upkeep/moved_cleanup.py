@@ -13,7 +13,21 @@ import numpy as np
 from ...keys import bucket_of
 from ...placement.bucket_set import BucketSet
 from ..state.core import Core
-from ..state.row_kinds import EXPIRY, FACT, HELD, ITEM, LOG, META, RECEIPT, SINK_BOUNDS, SUMMARY, TASK, Trait, having
+from ..state.row_kinds import (
+    EXPIRY,
+    FACT,
+    HELD,
+    ITEM,
+    KEPT,
+    LOG,
+    META,
+    RECEIPT,
+    SINK_BOUNDS,
+    SUMMARY,
+    TASK,
+    Trait,
+    having,
+)
 from ..state.rows import VERSION_BYTES, prefix_end
 from .bucket_rows import prefixes_of, walk
 
@@ -100,7 +114,7 @@ class MovedCleanup:
                 core.summaries.forget(bucket_of(name[1:]))
             elif kind == HELD:
                 core.wipes.forget(name[1:])
-            elif kind == RECEIPT:
+            elif kind in (RECEIPT, KEPT):  # which are copied together
                 core.receipts.forget(name[1:-VERSION_BYTES])
             elif kind == EXPIRY:
                 core.expiry.put_off(name[1:])

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from groups.rebalancing_groups import MOVING, RebalancingGroups, moving_key
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.messages import Accepted, AskSame, AskVersions, Same, pack_i64
+from timetier.cluster.messages import Accepted, AskSame, AskVersions, ConsumedTables, Same, pack_i64
+from timetier.cluster.placement.rebalancing import Rebalancing
 
 KEY = moving_key()
 
@@ -29,6 +30,29 @@ def test_buckets_move_with_all_that_was_chosen() -> None:
     assert groups.write((0, 2), KEY, b"c", seen=2) == 3
     groups.groups[0].run(0.1)
     assert values_of(groups, 0, 1) == [b"a", b"b", b"c"]
+
+
+@pytest.mark.medium
+def test_a_move_that_is_begun_again_copies_the_kept_changes_again() -> None:
+    groups, writes = RebalancingGroups(), 600
+    for number in range(3):
+        groups.replica((0, number)).core.kept.learn(ConsumedTables.of(1, [b"t/g"]))
+    for version in range(writes):
+        groups.write((0, 0), KEY, b"%d" % version, seen=version)
+    groups.groups[0].run(1.0)
+    groups.next(batch=len(MOVING))
+    groups.preview((1, 0))
+    new = groups.replica((1, 0))
+    assert new.core.timeline(KEY).floor, "it has got a whole state"
+    groups.next(batch=0)
+    groups.turn()
+    groups.next(done=True)
+    while new.handover.delete_moved_rows():
+        pass
+    version = groups.growth.version + 1
+    groups.tell(Rebalancing(version, 1, 2, turns=((version, 0),)))
+    groups.move((1, 0))
+    assert [entry.version for entry in new.core.kept.after(new.core.timeline(KEY), 0)] == [*range(1, writes + 1)]
 
 
 def test_a_replica_that_prepares_for_a_seal_serves_but_confirms_nothing_unseen() -> None:
