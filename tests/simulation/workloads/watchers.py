@@ -186,14 +186,14 @@ class SimWatcher:
         )
 
     def _all_expired(self, owner: str, after: int, last: int) -> bool:
-        """Return whether the versions after one, up to another, have nothing but expired items."""
+        """Return whether the versions after one, up to another, have nothing but expired items and empty ranges."""
         known = self._world.checks.truth.of(_timeline(owner)).entries
         left_out = [range(entry.jumped_from + 1, at) for at, entry in known.items() if entry.jumped_from is not None]
         entries = [known.get(at) for at in range(after + 1, last + 1) if not any(at in gap for gap in left_out)]
         return all(
             entry is not None
             and entry.keys is not None
-            and all(self._has_expired(owner, one) for one in told_of(entry))
+            and all(self._has_expired(owner, one) or (one[0] == ERASE and one[1] == one[2]) for one in told_of(entry))
             for entry in entries
         )
 
