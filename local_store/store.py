@@ -155,7 +155,7 @@ class AsyncLocalStore(LocalClient):
                 await follow_run(self._stub, {"kind": "local", "id": active[-1]}, poll_s=_POLL_S)
                 continue
             try:
-                started = await self.router_call("start_sink", options, timeout_s=START_S)
+                started = await self.router_call("start_sink", options.non_default(), timeout_s=START_S)
             except Unavailable as error:
                 if "has been active" not in error.message:  # in the words of every release
                     raise

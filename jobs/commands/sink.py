@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
 import click
@@ -126,18 +127,22 @@ async def follow_sink(
     from ...actors.router.stub import RouterStub
     from ...cluster.connection.sink_following import follow_run
     from ...cluster.connection.socket_calls import SocketStub
+    from ...cluster.messages import KEPT_CHANGES
     from ...cluster.version import check_version
 
     local = await await_local_store(None, namespace)
     router = RouterStub(namespace) if local is None else SocketStub(local.socket, local.folder)
-    check_version(await router.call("hello", timeout_s=60.0))
+    check_version(hello := await router.call("hello", timeout_s=60.0))
     if options is None:
         running = [run for run in await router.call("runs") if run["state"] not in ENDED]
         if not running:
             raise Unavailable("no sink is running: start one with `timetier sink`")
         started: StartedRun = {"kind": running[-1].get("kind", ""), "id": running[-1]["run"]}
     else:
-        started = await router.call("start_sink", options, timeout_s=60.0)
+        # A local store of 0.9 refuses an option that it does not know, and keeps no changes anyway.
+        if local is not None and not KEPT_CHANGES.is_open(hello["cluster_version"]):
+            options = replace(options, keep_changes=False)
+        started = await router.call("start_sink", options if local is None else options.non_default(), timeout_s=60.0)
     if started["kind"] == "task":
         note("Ray has no dashboard and therefore no job server: the sink runs as a Ray task")
     return await follow_run(router, started, advance)

@@ -21,8 +21,10 @@ from servers.ports import reserve_port
 from support.local_stores import host_of, is_hosted_here
 from support.waiting import TIMEOUT_S, until
 from timetier import ConfigError
+from timetier.cluster.router.sink_options import SinkOptions
 from timetier.cluster.router.state.file import read_state, state_path
 from timetier.cluster.version import CLUSTER_VERSION
+from timetier.jobs.commands.sink import follow_sink
 
 pytestmark = pytest.mark.long
 
@@ -139,7 +141,7 @@ def test_a_command_makes_way_for_another_configuration_and_takes_over_again(tmp_
         assert command("timetier.connect().table('t').count('a')") == 1
 
 
-def test_it_joins_and_takes_over_a_store_of_the_previous_release(tmp_path):
+def test_it_joins_and_takes_over_a_store_of_the_previous_release(tmp_path, monkeypatch):
     unpack(PREVIOUS_COMMIT, tmp_path / "timetier", "local_store")
     folder = tmp_path / "data"
     with python_prompt(FOLDER=folder, PYTHONPATH=tmp_path) as old:
@@ -151,6 +153,9 @@ def test_it_joins_and_takes_over_a_store_of_the_previous_release(tmp_path):
             timetier.local(folder, config=OTHER)
         with timetier.local(folder, config=SMALL) as store:
             assert append(store) == 2 and store.sink(before="2200-01-01")["rows"] == 2
+            monkeypatch.setenv("TIMETIER_DATA", str(folder))
+            as_by_erase = follow_sink("timetier", SinkOptions(keep_changes=True), lambda *_: None)
+            assert store.run(as_by_erase)["state"] == "succeeded"
             old.kill()
             assert (append(store), store.table("t").count("a")) == (3, 3)
             with python_prompt(FOLDER=folder, TIMETIER_DATA=folder, RAY_ADDRESS="", PYTHONPATH=tmp_path) as client:
