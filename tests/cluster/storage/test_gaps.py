@@ -129,7 +129,7 @@ def test_damage_to_each_kind_of_row_is_recorded_unless_nothing_depends_on_it(tmp
     with closing(RocksEngine(tmp_path / "engine", create=True, cache_mb=8, write_buffer_mb=4)) as engine:
         note_gaps(engine, [(kind, end_of(kind))], {KEYED_KEY: b"", UNMENDED_KEY: b""})
         is_recorded = bool(read_lost(engine) or msgspec.msgpack.decode(engine.get(GAPS_KEY) or b""))
-    assert is_recorded == (kind != kinds.ARCHIVE)
+    assert is_recorded == (kind not in (kinds.ARCHIVE, kinds.KEPT))
 
 
 def test_a_learner_has_lost_what_its_peer_has_lost(tmp_path: Path) -> None:

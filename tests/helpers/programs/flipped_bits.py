@@ -282,7 +282,9 @@ class Trial:
         table.delete_timeline("o1")
         terminal.run("erase", "o2", "--yes")
         items["o1"], items["o2"] = {}, {}
-        self._check_erased(["o1", "o2"])
+        self._check_erased(["o2"])
+        terminal.run("sink", "--purge")  # until then, the changes of the other owner wait for the group
+        self._check_erased(["o1"])
 
         terminal.run("export", "t", self._folder / "t.parquet")
         assert pq.read_metadata(self._folder / "t.parquet").num_rows == sum(map(len, items.values()))

@@ -94,7 +94,8 @@ def check_kept_changes(store: Any) -> None:
     time.sleep(1)  # the replicas delete the rows
     got = []
     for work in table.consume("billing", drain=True, timeout_s=60):
-        got += [change.value for change in work.changes if change.kind == "put"]
+        if work.owner == "shortened":  # other programs still write to the table
+            got += [change.value for change in work.changes if change.kind == "put"]
         work.done()
     assert got == states, got
 
