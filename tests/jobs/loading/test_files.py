@@ -232,6 +232,31 @@ def test_utf8_is_recognised_where_the_sample_ends_within_a_character(tmp_path: P
     assert Read(write(tmp_path / "rows.jsonl", json.dumps(record, ensure_ascii=False))).rows == [record]
 
 
+@pytest.mark.parametrize("plain", [0, 50])
+def test_ascii_with_a_nul_is_text(tmp_path: Path, plain: int) -> None:
+    cells = [*["plain"] * plain, "a\0b"]
+    assert [row["u"] for row in Read(write(tmp_path / "rows.csv", csv_of(cells))).rows] == cells
+
+
+def test_characters_of_four_bytes_are_read_and_offered(tmp_path: Path) -> None:
+    cells = ["餐饮美食", "交通出行", "日用百货", "服饰装扮", "数码电器", "运动户外", "医疗健康", "优惠¥5", "生活服务😀"]
+    assert [row["u"] for row in Read(write(tmp_path / "rows.csv", csv_of(cells), "gb18030")).rows] == cells
+    with pytest.raises(InvalidRequest, match=r"gb18030 \('生活服务😀'\)"):
+        Read(write(tmp_path / "rows.csv", csv_of(cells[-1:]), "gb18030"))
+
+
+def test_a_code_page_is_recognised_among_numbers_and_english(tmp_path: Path) -> None:
+    text = "u,at,x\n" + "".join(f"{cell},2024-03-01T10:00:00Z,card payment of -12.50 EUR\n" for cell in GERMAN * 5)
+    assert [row["u"] for row in Read(write(tmp_path / "rows.csv", text, "cp1252")).rows] == GERMAN * 5
+
+
+@pytest.mark.parametrize("before", [b'<meta charset="windows-1251">,1\n', csv_of(TEXTS["cp1250"]).encode()[5:]])
+def test_html_or_utf8_within_a_code_page_leave_it_to_the_user(tmp_path: Path, before: bytes) -> None:
+    content = b"u,at\n\xe4 " + before + csv_of(GERMAN).encode("cp1252")[5:]
+    with pytest.raises(InvalidRequest, match="pass --encoding"):
+        Read(write(tmp_path / "rows.csv", content))
+
+
 def test_a_named_encoding_is_taken(tmp_path: Path) -> None:
     path = write(tmp_path / "rows.csv", "u,at\nЩит,1\n".encode("koi8-r"))
     assert Read(path, encoding="koi8-r").rows == [{"u": "Щит", "at": "1"}]
