@@ -23,6 +23,8 @@ _YEAR_S = 31_556_952
 _DATETIME_DIGITS = {12: 100, 14: 1, 17: -1_000}  # without seconds, with them, with milliseconds: how to get to seconds
 _END_OF_TIME_S = 253_402_300_800  # the year 10000: 9999-12-31 often stands for "never"
 _EXCEL_DAYS = (36_526, 51_502)  # the years 2000 to 2040, in days since 1899-12-30
+_DOT_NET_TICKS = (630_822_816 * 10**9, 643_445_856 * 10**9)  # the same years; as nanoseconds, some months of 1990
+_FAR_AHEAD_S = 230 * _YEAR_S  # the year 2200
 _FEW = 0.01
 
 
@@ -74,6 +76,8 @@ def decide_unit(numbers: Numbers, table_unit: str, named_year: bool) -> UnitDeci
         raise UnclearUnit(
             [table_unit], "they may be days as Excel counts them: format the column as a date there if so"
         )
+    if low >= _DOT_NET_TICKS[0] and high < _DOT_NET_TICKS[1]:
+        raise UnclearUnit(["ns", table_unit], "they may be ticks of .NET, since the year 1: convert them if so")
     if _is_date_and_time(significant):
         return UnitDecision("datetime")
     if _is_date_and_hour(significant):
@@ -81,9 +85,7 @@ def decide_unit(numbers: Numbers, table_unit: str, named_year: bool) -> UnitDeci
     found = epoch_units(significant)
     units = [unit for at, unit in enumerate(EPOCH_UNITS) if (found == at).any()]
     if not units:
-        if _mostly(np.abs(significant) < _YEAR_S) or _mostly(
-            np.abs(significant) // EPOCH_UNITS[table_unit] > 100 * _YEAR_S
-        ):
+        if _mostly(np.abs(significant) < _YEAR_S):
             return UnitDecision(table_unit, small=True)
         raise UnclearUnit(list(EPOCH_UNITS), "no unit gives plausible dates")
     if len(units) > 1:
@@ -122,9 +124,23 @@ def epoch_units(numbers: Numbers) -> npt.NDArray[np.int8]:
     found = np.full(len(numbers), -1, dtype=np.int8)
     for at, per_second in enumerate(EPOCH_UNITS.values()):
         found[(size >= _YEAR_S * per_second) & (size < 130 * _YEAR_S * per_second)] = at
+    found[_mean_never(numbers)] = -1
+    return found
+
+
+def centuries_ahead(numbers: Numbers, unit: str) -> Numbers:
+    """Return the numbers that this unit dates after the year 2200, as it does counts since 1601 or the year 1."""
+    if unit not in EPOCH_UNITS:
+        return numbers[:0]
+    far: Numbers = numbers[numbers > _FAR_AHEAD_S * EPOCH_UNITS[unit]]
+    return far[~_mean_never(far)]
+
+
+def _mean_never(numbers: Numbers) -> Flags:
+    found: Flags = numbers == np.iinfo(np.int64).max
     for per_second in (1, 1_000, 1_000_000):
         never = _END_OF_TIME_S * per_second
-        found[(numbers >= never - 2 * 86_400 * per_second) & (numbers <= never)] = -1
+        found |= (numbers >= never - 2 * 86_400 * per_second) & (numbers <= never)
     return found
 
 

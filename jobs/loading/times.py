@@ -43,6 +43,7 @@ from .time_numbers import (
     UnclearUnit,
     UnitDecision,
     calendar_seconds,
+    centuries_ahead,
     decide_unit,
     epoch_units,
     in_other_unit,
@@ -269,6 +270,9 @@ class TimeReader:
                 units = [*EPOCH_UNITS][int(epoch_units(first)[0])], self._decision.unit
                 why = f"it does not match the earlier numbers, which were taken as {UNIT_NAMES[units[1]]}"
                 raise self._unclear(first, units, why, name)
+        if len(far := centuries_ahead(numbers, self._decision.unit)):
+            why = "that is centuries ahead, so it may count from another year than 1970, or in another unit"
+            raise self._unclear(far[:1], [self._decision.unit], why, name)
         self._largest = max(self._largest, abs(int(numbers.min())), abs(int(numbers.max())))
         return self._decision
 

@@ -119,6 +119,26 @@ def test_a_later_number_of_another_unit_is_refused_but_odd_dates_are_not() -> No
     assert by_hand.of_array(pa.array([1_705_309_200]), "at")[0].tolist() == [1_705_309_200_000]
 
 
+CHROME, DOT_NET, NTP = 13_353_760_800_000_000, 638_448_840_000_000_000, 3_918_276_000 << 31
+
+
+@pytest.mark.parametrize("far", [CHROME, DOT_NET, NTP])
+@pytest.mark.parametrize("before", [[], [us(NINE)] * 200])
+def test_numbers_that_would_be_dated_centuries_ahead_need_their_unit(far: int, before: list[int]) -> None:
+    with pytest.raises(InvalidRequest, match=rf"{far}: .* Pass .*--time-unit us"):
+        read([*before, far])
+    times = TimeReader(TimeOptions(), US)
+    times.of_cells(before, "at")
+    with pytest.raises(InvalidRequest, match="--time-unit us"):
+        times.of_cells([far], "at")
+    assert read([*before, far], unit="us")[0] == [*before, far]
+
+
+def test_numbers_that_mean_never_need_no_unit() -> None:
+    numbers = [us(NINE), us("9999-12-31"), 2**63 - 1]
+    assert read(numbers)[0] == numbers
+
+
 def test_fractions_follow_the_rule_of_whole_numbers() -> None:
     numbers: list[Any] = [1705309200.75, 1705309201.0, "1705309202.000100", 1705309200.0001]
     for per_second, expected in (
