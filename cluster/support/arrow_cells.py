@@ -112,7 +112,7 @@ def _listed(array: pa.Array) -> list[Any]:
 
 
 def _writable(array: pa.Array) -> pa.Array:
-    """Convert what Python or JSON can't represent as it is: timestamps and durations in nanoseconds, dictionaries."""
+    """Convert what Python or JSON can't represent as it is: times and durations in nanoseconds, dictionaries."""
     if pa.types.is_dictionary(array.type):
         array = decoded(array)
     kind = array.type
@@ -125,9 +125,14 @@ def _writable(array: pa.Array) -> pa.Array:
         except pa.ArrowInvalid:
             counts = array.cast(pa.int64()).to_pylist()
             return pa.array([None if count is None else _duration_text(count) for count in counts], pa.string())
+    if kind == pa.time64("ns"):
+        try:
+            return array.cast(pa.time64("us"))
+        except pa.ArrowInvalid:  # those without nanoseconds are written as in any other chunk
+            return pc.replace_substring_regex(array.cast(pa.string()), r"(\.000000)?000$", "")
     if not pa.types.is_nested(kind):
         return array
-    for coarse in (lambda inner: pa.timestamp("us", inner.tz), lambda inner: pa.string()):
+    for coarse in (_in_microseconds, lambda inner: pa.string()):
         wanted = _coarser(kind, coarse)
         if wanted == kind:
             break
@@ -138,9 +143,13 @@ def _writable(array: pa.Array) -> pa.Array:
     return array
 
 
+def _in_microseconds(kind: pa.DataType) -> pa.DataType:
+    return pa.timestamp("us", kind.tz) if pa.types.is_timestamp(kind) else pa.time64("us")
+
+
 def _coarser(kind: pa.DataType, coarse: Callable[[pa.DataType], pa.DataType]) -> pa.DataType:
-    """Return a type in which nested timestamps of nanoseconds are replaced, and durations count microseconds."""
-    if pa.types.is_timestamp(kind) and kind.unit == "ns":
+    """Return a type in which nested times of nanoseconds are replaced, and durations count microseconds."""
+    if (pa.types.is_timestamp(kind) or pa.types.is_time64(kind)) and kind.unit == "ns":
         return coarse(kind)
     if pa.types.is_duration(kind) and kind.unit == "ns":
         return pa.duration("us")

@@ -2,8 +2,8 @@
 
 1. `places.py` finds the files, but not those of `table_formats.py`; `unpacking.py` and `encodings.py` decompress and
    decode them.
-2. `sources.py` reads chunks of rows, text formats through `csv_files.py` with `csv_escapes.py`, `json_files.py` with
-   `json_values.py` and `messenger_texts.py`, and `chat_files.py`.
+2. `sources.py` reads chunks of rows, through `columnar_files.py`, `csv_files.py` with `csv_escapes.py`,
+   `json_files.py` with `json_values.py` and `messenger_texts.py`, and `chat_files.py`.
 3. `rows.py` makes items of rows, with `column_names.py`, `item_fields.py`, `times.py`, `clock_texts.py`,
    `date_order.py` and `repeated_hour.py`; invalid rows go to `rejects.py`.
 4. With `--id`, `key_memory.py` detects repeated keys, and `comparison.py` finds the items that the table lacks. Without

@@ -55,16 +55,22 @@ def read_chat(
     records: list[dict[str, Any]] = []
     numbers: list[int] = []
     size = 0
+    is_orphan = False  # the first line of the present message was rejected
     for number, line in enumerate(_lines(file), 1):
         text = line.decode(errors="replace").rstrip("\r\n")
         size += len(line)
+        if "\ufffd" in text and line.decode(errors="ignore").encode() != line:
+            rejects.add(number, "not UTF-8", line.decode(errors="backslashreplace").rstrip("\r\n"))
+            is_orphan = is_orphan or starts.message_in(text, number) is not None
+            continue
         if message := starts.message_in(text, number):
             if len(records) >= CHUNK_RECORDS or size >= CHUNK_CHARS:
                 yield records, numbers
                 records, numbers, size = [], [], 0
             records.append({"line": line_ids.of(number, message) if line_ids else number, **message})
             numbers.append(number)
-        elif records and size < CHUNK_CHARS:
+            is_orphan = False
+        elif records and not is_orphan and size < CHUNK_CHARS:
             records[-1]["text"] += "\n" + text
         elif text.strip():
             rejects.add(number, "no message of a chat", text)

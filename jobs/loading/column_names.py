@@ -27,6 +27,18 @@ def meant(name: str, names: Iterable[str]) -> str:
     return alike.pop() if len(alike) == 1 else name
 
 
+def pick(record: dict[str, Any], name: str, default: object = None) -> Any:
+    """Return a field of a JSON object by its name, or that of an inner object by names with dots between."""
+    if name in record or "." not in name:
+        return record.get(name, default)
+    value: Any = record
+    for inner in name.split("."):
+        if not isinstance(value, dict) or inner not in value:
+            return default
+        value = value[inner]
+    return value
+
+
 def dotted_names(record: dict[str, Any], depth: int = _MAX_DEPTH) -> Iterator[str]:
     """Yield the names in a JSON object, and those in its inner objects with dots between."""
     for name, cell in record.items():

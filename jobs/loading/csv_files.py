@@ -16,13 +16,14 @@ import re
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import Literal, TextIO
 
 from ...cluster.errors import InvalidRequest
 from .column_names import loose
-from .csv_escapes import Backslashes
-from .options import MAX_RECORD_MB, Escapes
+from .csv_escapes import DATABASE_NULL, Backslashes
+from .options import MAX_RECORD_MB, Escapes, FileOptions
 from .rejects import Rejects
 
 SAMPLE_CHARS = 1 << 20
@@ -36,6 +37,14 @@ _NUMBER = re.compile(r"[0-9]+")
 _DATA = re.compile(r" *[-+]?[0-9][-+0-9.,:/ TZ]*|[0-9]{1,2}[-/ ][A-Za-z]{3}[-/ ][0-9].*")  # a number, date or time
 _NO_HEADER = "the first line looks like data: if the file has no header line, name all its columns by --columns"
 _PANDAS_UNNAMED = re.compile(r"Unnamed: [0-9]+")
+_DIGIT = re.compile(r"[0-9]")
+_BARE_LINE_FEED = re.compile(r"(?<![\\\r])\n|\\\\\n")
+_ANNOTATIONS = frozenset({"#group", "#datatype", "#default"})  # InfluxDB writes such lines above each header
+_WORDS = re.compile(r"[^\W\d_][\w ]*\w")
+_NO_TEXT = frozenset({"na", "nan", "null", "none", "true", "false"})  # even where all texts are in quotes, these aren't
+_WHICH_DIALECT = (
+    "pass --escapes database if it is in the text format of PostgreSQL, MySQL or ClickHouse, and else --escapes none"
+)
 
 Record = tuple[int, list[str]]  # the number of lines above it, and its fields
 
@@ -52,43 +61,77 @@ class CsvLayout:
     """How to read a CSV file.
 
     * `above`: lines above the header, or above the records if `has_header` is false.
+    * `header`: its fields as they are written. `keys`: the wanted names, by which a further header is recognised.
+    * `annotations`: first fields of lines that belong to each header.
     * `width`: fields of a record. `names`: the columns to load, `places`: where they are among the fields.
     * `empty`: fields without a name and, as far as seen, without data.
     * `quoted`: whether quotes enclose fields; they are text otherwise.
     * `escapes`: what backslashes mean; None until the first one is read.
+    * `null`: what stands for null in a field without quotes, if anything does.
+    * `asks_for_null`: whether a field `\\N` refuses the file, since the user has not said what it means.
     * `spaced`: whether blanks follow the separators.
+    * `line_end`: what ends a record of the format `database`, in which a carriage return may also be text.
     """
 
     separator: str
     above: int = 0
-    has_header: bool = True
+    header: list[str] = field(default_factory=list)
+    keys: Sequence[str] = ()
+    annotations: frozenset[str] = frozenset()
     width: int = 0
     names: list[str] = field(default_factory=list)
     places: list[int] = field(default_factory=list)
     empty: list[int] = field(default_factory=list)
     quoted: bool = True
     escapes: Escapes | None = None
+    null: str | None = None
+    asks_for_null: bool = False
     spaced: bool = False
+    line_end: str = "\n"
     notes: list[str] = field(default_factory=list)
+
+    @property
+    def has_header(self) -> bool:
+        return bool(self.header)
 
     @property
     def separator_name(self) -> str:
         return _SEPARATORS.get(self.separator, repr(self.separator))
+
+    @property
+    def telling_name(self) -> str | None:
+        """A field that any further header has, as the reader gives it. Records without it need no closer look."""
+        keys = set(map(loose, self.keys))
+        names = [name for name in self.header if loose(name) in keys] or self.header
+        return (names[-1].lstrip() if self.spaced else names[-1]) if names else None
 
     def describe(self) -> str:
         """Say how the columns were found, for a message about one that is missing."""
         may_be_data = self.has_header and any(map(_DATA.fullmatch, self.names))
         return f"separated by {self.separator_name}" + (f"; {_NO_HEADER}" if may_be_data else "")
 
+    def repeats_header(self, fields: list[str]) -> bool:
+        """Return whether a record is the header again, or an annotation of it, as where files were joined."""
+        first = fields[0].removeprefix("\ufeff").strip('" ')  # after a byte-order mark, quotes were read as text
+        return first in self.annotations or _stripped([first, *fields[1:]]) == _stripped(self.header)
 
-def find_layout(
-    lines: list[str], usual: str, given: str | None, wanted: Sequence[str], file: str, columns: Sequence[str] = ()
-) -> CsvLayout:
+    def is_other_header(self, fields: list[str]) -> bool:
+        """Return whether a record names the wanted columns, and has nothing else that may be a time."""
+        names = set(_stripped(fields))
+        return names >= set(_stripped(self.keys)) and not any(map(_DIGIT.search, names - set(_stripped(self.header))))
+
+
+def _stripped(fields: Sequence[str]) -> list[str]:
+    return [text.strip() for text in fields]
+
+
+def find_layout(lines: list[str], usual: str, options: FileOptions, wanted: Sequence[str], file: str) -> CsvLayout:
     """Return the layout of a file that begins with these lines.
 
-    `usual`: the separator that the format suggests. `given`: the one that the user names. `wanted`: columns that the
-    header must have. `columns`: the names for a file without a header. Raises InvalidRequest.
+    `usual`: the separator that the format suggests. `wanted`: columns that the header must have. Raises
+    InvalidRequest.
     """
+    given, columns = options.separator, options.columns
     if given is not None:
         given = _NAMED_SEPARATORS.get(given, given)
         if len(given) != 1 or given in '"\r\n':
@@ -98,16 +141,23 @@ def find_layout(
     if lines and (hint := _SEPARATOR_LINE.fullmatch(lines[0])):
         given, first = given or hint[1], 1
     separators = [given] if given else list(dict.fromkeys([usual, *_SEPARATORS]))
-    samples = {each: _records(lines, first, each) for each in separators}
+    samples = {each: _records(lines, first, each, options.escapes) for each in separators}
     having_all = _with_columns(samples, columns or wanted)
     if columns and not having_all:
         separator, at, names = _by_width(samples, len(columns), file), -1, list(columns)
     elif found := having_all or _with_columns(samples, wanted[:2]) or _by_shape(samples):
         separator, at, names = found
     else:
-        raise InvalidRequest(f"{file} is empty: a CSV file must begin with a header line")
+        raise InvalidRequest(f"{file} is empty: a CSV file must begin with a header line", is_empty=True)
     records = samples[separator]
-    layout = CsvLayout(separator, above=records[at][0] if at >= 0 else first, has_header=at >= 0)
+    layout = CsvLayout(separator, above=records[at][0] if at >= 0 else first, null=options.null)
+    rows = [fields for _, fields in records[at + 1 :]]
+    if at >= 0:
+        layout.header, layout.keys = records[at][1], wanted if having_all else ()
+        layout.annotations = _ANNOTATIONS.intersection(fields[0] for _, fields in records[:at])
+        rows = [fields for fields in rows if not layout.repeats_header(fields)]
+    if having_all:
+        _refuse_records_above(records[:at], rows, file)
     # The latter is for the message about the column.
     if separator != (given or usual) or (wanted and layout.has_header and not having_all):
         layout.notes.append(f"read as separated by {layout.separator_name}")
@@ -115,21 +165,37 @@ def find_layout(
         layout.notes.append(f"{layout.above} lines above the header were left out")
     if having_all and not columns and any(map(_DATA.fullmatch, wanted)):
         layout.notes.append(_NO_HEADER)
-    _choose_columns(layout, names, [fields for _, fields in records[at + 1 :]], wanted, file)
-    layout.quoted = separator != "\t" or _has_quoted_fields(lines[layout.above :], layout.width)
-    is_export = "value_base64" in names  # lines within its values may look like records with escaped quotes
-    layout.escapes = "none" if is_export or not layout.quoted else None
+    _choose_columns(layout, names, rows, wanted, file)
     layout.spaced = names != records[at][1] if layout.has_header else _is_spaced(records)
-    if not layout.quoted:
-        layout.notes.append("quotes were read as text, as they don't enclose whole fields")
+    is_export = "value_base64" in names  # lines within its values may look like records with escaped quotes
+    layout.escapes = options.escapes or ("none" if is_export else None)
+    _choose_dialect(layout, lines[layout.above :], file)
     return layout
 
 
-def _records(lines: list[str], first: int, separator: str) -> list[Record]:
+def _choose_dialect(layout: CsvLayout, lines: list[str], file: str) -> None:
+    """Decide on quotes and nulls. Raises InvalidRequest if quotes may be text as well as enclose fields."""
+    if layout.escapes == "database":
+        layout.quoted = layout.spaced = False
+        layout.null = DATABASE_NULL if layout.null is None else layout.null
+        layout.line_end = "\n" if any(map(_BARE_LINE_FEED.search, lines)) else "\r\n"
+        return
+    layout.asks_for_null = layout.null is None and layout.escapes != "none"
+    if layout.separator != "\t":
+        return
+    layout.quoted = _has_quoted_fields(lines, layout.width)
+    if not layout.quoted:
+        layout.notes.append("quotes were read as text, as they don't enclose whole fields")
+    elif layout.escapes is None and (cell := _needlessly_quoted(lines[layout.has_header :], layout.width)):
+        raise InvalidRequest(f"{file}: the quotes of {cell[:40]} may be part of the text: {_WHICH_DIALECT}")
+
+
+def _records(lines: list[str], first: int, separator: str, escapes: Escapes | None) -> list[Record]:
     """Parse the first records without blank ones."""
 
     def records() -> Iterator[Record]:
-        reader = csv.reader(lines[first:], delimiter=separator)
+        quoting: Literal[0, 3] = csv.QUOTE_NONE if escapes == "database" else csv.QUOTE_MINIMAL
+        reader = csv.reader(lines[first:], delimiter=separator, quoting=quoting)
         above = first
         for fields in reader:
             if fields:
@@ -137,6 +203,22 @@ def _records(lines: list[str], first: int, separator: str) -> list[Record]:
             above = first + reader.line_num
 
     return list(islice(records(), _SAMPLE_RECORDS))
+
+
+def _refuse_records_above(above: list[Record], rows: list[list[str]], file: str) -> None:
+    """Raise InvalidRequest if a line that would be left out as a title is like the rows, as in a sorted file."""
+
+    def shape(fields: list[str]) -> tuple[bool | None, ...]:
+        return tuple(bool(_DATA.fullmatch(cell)) if cell else None for cell in fields)
+
+    shapes = {each for each in map(shape, rows if above else ()) if True in each}
+    for lines_above, fields in above:
+        # A title may be a label and a date, and so look like a row of two columns.
+        if sum(map(bool, fields)) > 2 and shape(fields) in shapes:
+            raise InvalidRequest(
+                f"{file}: line {lines_above + 1} looks like a row, but is above the header: move the header to the "
+                "top, or remove that line"
+            )
 
 
 def _with_columns(samples: dict[str, list[Record]], wanted: Sequence[str]) -> tuple[str, int, list[str]] | None:
@@ -254,6 +336,20 @@ def _has_quoted_fields(lines: list[str], width: int) -> bool:
     return not plain
 
 
+def _needlessly_quoted(lines: list[str], width: int) -> str | None:
+    """Return words in quotes between tabs, if their column has the like without: no program quotes in this way."""
+    rows = [line.rstrip("\r\n").split("\t") for line in lines[:_SAMPLE_RECORDS]]
+    column: tuple[str, ...]
+    for column in zip(*(row for row in rows if len(row) == width), strict=True):
+        enclosed = [cell for cell in column if cell[:1] == cell[-1:] == '"' and _WORDS.fullmatch(cell[1:-1])]
+        bare = [cell for cell in column if _WORDS.fullmatch(cell) and cell.lower() not in _NO_TEXT] if enclosed else []
+        for cell in enclosed if bare else ():
+            # Some programs quote what has blanks, or would be taken for null.
+            if cell[1:-1].lower() not in _NO_TEXT and (" " not in cell or any(" " in other for other in bare)):
+                return cell
+    return None
+
+
 # ---------------------------------------------------------------- reading
 
 
@@ -262,26 +358,28 @@ def read_csv(
     layout: CsvLayout,
     rejects: Rejects,
     notes: list[str],
+    name: str,
     max_chars: int = MAX_RECORD_CHARS,
-) -> Iterator[tuple[list[Sequence[str]], list[int]]]:
+) -> Iterator[tuple[list[Sequence[str | None]], list[int]]]:
     """Yield the records of a CSV file in chunks: the columns of `layout.names`, and the line numbers.
 
     Records with a wrong number of fields or with text that is not UTF-8 are rejected. After a misplaced quote, one line
     is rejected and reading continues with the next line, so that an unclosed quote does not swallow the rest; in a file
-    separated by tabs such a quote is text. Blank lines are skipped, as are those with only separators.
+    separated by tabs such a quote is text. Blank lines are skipped, as are those with only separators, and repeats of
+    the header. Raises InvalidRequest for another header, and for backslashes whose meaning the user has to name.
     """
     csv.field_size_limit(max(csv.field_size_limit(), max_chars))
     quoting: Literal[0, 3] = csv.QUOTE_MINIMAL if layout.quoted else csv.QUOTE_NONE
-    by_tabs = layout.separator == "\t"
-    records: list[list[str]] = []
+    by_tabs = layout.separator == "\t" and layout.escapes != "database"
+    records: list[Sequence[str | None]] = []
     numbers: list[int] = []
     chars = 0
     backslashes = Backslashes(layout.separator, spaced=layout.spaced)
+    telling_name = layout.telling_name
 
     def unescaped(line: str, in_quotes: bool) -> str:
-        if layout.escapes is None:  # the lines that tell may be anywhere
-            with open_text() as whole:
-                layout.escapes = backslashes.detect(iter(lambda: whole.readline(max_chars), ""), layout.width)
+        if layout.escapes is None:
+            layout.escapes = _detect_escapes(open_text, backslashes, layout, name, max_chars)
             if layout.escapes != "none":
                 notes.append(f"backslashes were read as by --escapes {layout.escapes}; --escapes none keeps them")
         return backslashes.for_reader(line, layout.escapes, in_quotes=in_quotes)
@@ -292,7 +390,7 @@ def read_csv(
         if layout.has_header:
             next(csv.reader(lines, delimiter=layout.separator, quoting=quoting, escapechar="\\"), None)
             lines.finish()
-        reader = csv.reader(
+        reader: Iterator[list[str]] = csv.reader(
             lines,
             strict=True,
             delimiter=layout.separator,
@@ -300,6 +398,9 @@ def read_csv(
             skipinitialspace=layout.spaced,
             escapechar="\\",
         )
+        if layout.escapes == "database":
+            reader = iter(partial(backslashes.database_record, lines, layout.line_end), None)
+        null = DATABASE_NULL if layout.asks_for_null else layout.null
         while True:
             try:
                 fields = next(reader)
@@ -317,6 +418,14 @@ def read_csv(
                 number, text = lines.drop()
             if not any(fields) or (len(fields) < layout.width and text.isspace()):
                 continue
+            if telling_name in fields or layout.annotations:
+                if layout.repeats_header(fields):
+                    continue
+                if layout.keys and layout.is_other_header(fields):
+                    raise InvalidRequest(
+                        f"{name}: line {number} is the header of a further table, whose columns differ from those of "
+                        "the first: give each table a file of its own"
+                    )
             if (len(fields) != layout.width or layout.empty) and not _fit(fields, layout):
                 detail = f"{len(fields)} instead of {len(layout.names)}"
                 rejects.add(number, "wrong number of fields", text.rstrip("\r\n"), detail)
@@ -325,13 +434,53 @@ def read_csv(
                 rejects.add(number, "not UTF-8", text.rstrip("\r\n"))
                 continue
             chars += len(text)
-            records.append(fields)
+            if null is not None and null in text and (nulls := _nulls(text, null, backslashes, layout)):
+                if layout.asks_for_null:
+                    raise _which_null(name, number)
+                records.append([None if at in nulls else cell for at, cell in enumerate(fields)])
+            else:
+                records.append(fields)
             numbers.append(number)
             if len(records) >= CHUNK_RECORDS or chars >= CHUNK_CHARS:
                 yield _columns(records, layout), numbers
                 records, numbers, chars = [], [], 0
     if records:
         yield _columns(records, layout), numbers
+
+
+def _detect_escapes(
+    open_text: Callable[[], TextIO], backslashes: Backslashes, layout: CsvLayout, name: str, max_chars: int
+) -> Escapes:
+    """Return what backslashes mean; the lines that tell may be anywhere. Raises InvalidRequest if that is ambiguous."""
+
+    def lines() -> Iterator[str]:
+        with open_text() as whole:
+            yield from iter(lambda: whole.readline(max_chars), "")
+
+    escapes = backslashes.detect(lines(), layout.width) if layout.quoted else "none"
+    if backslashes.may_be_of_database(lines(), escapes):
+        raise InvalidRequest(
+            f"{name} has backslashes that may be escapes, as in \\n or \\\\: {_WHICH_DIALECT}. For MySQL's fields "
+            "in quotes, pass --escapes enclosed --null '\\N'"
+        )
+    return escapes
+
+
+def _nulls(text: str, null: str, backslashes: Backslashes, layout: CsvLayout) -> set[int]:
+    """Return the places of the fields of a record that are written as `null`."""
+    record = text.removesuffix(layout.line_end) if layout.escapes == "database" else text.rstrip("\r\n")
+    if layout.quoted or layout.escapes == "database":
+        fields = backslashes.as_written(record, layout.escapes or "none")
+    else:
+        fields = record.split(layout.separator)
+    return {at for at, cell in enumerate(fields) if cell == null}
+
+
+def _which_null(name: str, line: int) -> InvalidRequest:
+    return InvalidRequest(
+        f"{name}: line {line} has the field \\N, which databases write for null: pass --escapes database for the text "
+        "format of PostgreSQL, MySQL or ClickHouse, --null '\\N' for their CSV, or --escapes none to keep it as text"
+    )
 
 
 class _Lines:
@@ -407,7 +556,7 @@ def _fit(fields: list[str], layout: CsvLayout) -> bool:
     return len(fields) == layout.width
 
 
-def _columns(records: list[list[str]], layout: CsvLayout) -> list[Sequence[str]]:
+def _columns(records: list[Sequence[str | None]], layout: CsvLayout) -> list[Sequence[str | None]]:
     columns = list(zip(*records, strict=True))
     return [columns[at] for at in layout.places]
 

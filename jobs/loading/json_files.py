@@ -6,13 +6,15 @@ finds the list within a document, by the columns that the user asks for.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, BinaryIO
 
 from ...cluster.errors import InvalidRequest
+from ...cluster.http.schema.surrogates import without_half_pairs
 from ...cluster.support.formatting import first_of
 from . import messenger_texts
-from .column_names import loose
+from .column_names import loose, pick
 from .csv_files import CHUNK_CHARS, CHUNK_RECORDS, MAX_RECORD_CHARS
 from .json_scanner import JsonScanner, MalformedJson, Path, lists_of_objects
 from .json_values import decode_json
@@ -25,6 +27,7 @@ _SAMPLE_LINES = 1_000
 _SEARCHED_MIB = 64  # of a line that is too long for a record: how far a list of records is looked for
 _TOO_LONG = f"longer than {MAX_RECORD_CHARS >> 20} MiB"
 _MAX_NAMED = 10
+_HALF_PAIRS = "halves of surrogate pairs, as in text that was cut within an emoji, became U+FFFD"
 _REMEDY = (
     "write one object for each row, in pandas by df.reset_index().to_json(FILE, orient='records', lines=True); objects "
     "with their ids as names become a list by jq '[to_entries[] | {id: .key} + .value]'"
@@ -139,7 +142,7 @@ def _has_lines(sample: bytes) -> bool:
             continue
         total += 1
         try:
-            whole += isinstance(decode_json(line), dict)
+            whole += isinstance(decode_json(without_half_pairs(line)), dict)
         except ValueError:
             continue
         if whole == total == 1:
@@ -188,9 +191,13 @@ def read_json(
     where: Where,
     rejects: Rejects,
     notes: list[str],
+    wanted: Sequence[str],
     max_chars: int = MAX_RECORD_CHARS,
 ) -> Records:
-    """Yield the objects of a file in chunks, with the line number of each; in a document, its number in the list."""
+    """Yield the objects of a file in chunks, with the line number of each; in a document, its number in the list.
+
+    `wanted`: the columns that the load uses, that of the owner first. Raises InvalidRequest if nothing is at `where`.
+    """
     records: list[dict[str, Any]] = []
     numbers: list[int] = []
     size = number = 0
@@ -207,7 +214,7 @@ def read_json(
                 problem, detail = "malformed JSON", f"the record is longer than {max_chars >> 20} MiB (--max-record-mb)"
             else:
                 try:
-                    record = decode_json(text)
+                    record = _decoded(text, wanted, notes)
                     if not isinstance(record, dict):
                         problem, detail = "not a JSON object", f"a {type(record).__name__}"
                     elif meant := messenger_texts.repaired(record):
@@ -228,6 +235,24 @@ def read_json(
         yield records, numbers
     if scanner.is_cut and not problem:  # else the record at the cut stands for what is missing
         rejects.add(number + 1, "malformed JSON", "", "the document ends before its list does")
+    if where and not scanner.has_found and not scanner.is_cut:
+        raise InvalidRequest(f"--records {_shown(where)!r} is not in the document: leave it out to search for the list")
+
+
+def _decoded(text: bytes, wanted: Sequence[str], notes: list[str]) -> Any:
+    """Decode a record, also with half a surrogate pair, which JSON allows and UTF-8 can't hold. Raises ValueError."""
+    try:
+        return decode_json(text)
+    except ValueError:
+        if (whole := without_half_pairs(text)) == text:
+            raise
+    record, written = decode_json(whole), json.loads(text)
+    if wanted and isinstance(record, dict):
+        owner = pick(written, wanted[0])
+        if isinstance(owner, str) and owner != pick(record, wanted[0]):  # two owners might become one
+            raise ValueError(f"{wanted[0]} has half of a surrogate pair")
+    notes += [] if _HALF_PAIRS in notes else [_HALF_PAIRS]
+    return record
 
 
 def _lines(file: BinaryIO, max_chars: int = MAX_RECORD_CHARS) -> Iterator[bytes]:

@@ -59,7 +59,7 @@ class MalformedJson(Exception):
 class JsonScanner:
     """Reads a JSON text from blocks. A value longer than `max_bytes` is cut, so that its length shows this.
 
-    `is_cut`: whether the text ended within a list or an object.
+    `is_cut`: whether the text ended within a list or an object. `has_found`: whether `records` has found its path.
     """
 
     def __init__(self, blocks: Iterable[bytes], max_bytes: int) -> None:
@@ -68,6 +68,7 @@ class JsonScanner:
         self._data = b""
         self._at = 0
         self.is_cut = False
+        self.has_found = False
 
     def records(self, path: Path) -> Iterator[bytes]:
         """Yield the text of each record. Raises MalformedJson where the text is not JSON between the records."""
@@ -79,6 +80,7 @@ class JsonScanner:
 
     def _below(self, path: Path) -> Iterator[bytes]:
         next_byte = self.peek()
+        self.has_found |= not path
         if next_byte == b"[":
             for _ in self.members():
                 if path:

@@ -14,8 +14,8 @@ Repeats = Literal["keep", "merge"]
 Relation = Literal["parts", "overlaps"]
 """What the files of one load are to each other: a row that two of them have is two events, or one."""
 
-Escapes = Literal["none", "enclosed", "all"]
-"""The fields of a CSV file in which a backslash escapes (`csv_escapes.py`)."""
+Escapes = Literal["none", "enclosed", "all", "database"]
+"""What a backslash escapes in a CSV file (`csv_escapes.py`)."""
 
 
 @dataclass(frozen=True)
@@ -29,6 +29,7 @@ class FileOptions:
     * `max_record_mb`: the longest record of CSV or JSON. It bounds the memory that an unclosed quote takes.
     * `columns`: the names of the fields of CSV files that have no header line.
     * `escapes`: what backslashes mean in CSV files.
+    * `null`: the text that stands for null in CSV files, in a field without quotes.
     """
 
     format: str | None = None
@@ -38,6 +39,7 @@ class FileOptions:
     max_record_mb: int = MAX_RECORD_MB
     columns: tuple[str, ...] = ()
     escapes: Escapes | None = None
+    null: str | None = None
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,7 @@ import pyarrow as pa
 
 from ...cluster.errors import InvalidRequest
 from ...cluster.support.arrow_cells import cell_of, cells_of, field_names, field_of
-from .column_names import dotted_names, meant
+from .column_names import dotted_names, meant, pick
 from .item_fields import (
     BASE64_SUFFIX,
     InvalidRow,
@@ -153,7 +153,7 @@ def time_cells(chunk: ColumnChunk | RecordChunk, columns: Columns, times: TimeRe
 def _cells_in(chunk: ColumnChunk | RecordChunk, name: str) -> list[Any]:
     """Return the cells of a column, bytes as text; none if it is missing."""
     if isinstance(chunk, RecordChunk):
-        return [_pick(record, name) for record in chunk.records]
+        return [pick(record, name) for record in chunk.records]
     array = field_of(chunk.batch, name)
     cells = [] if array is None else cells_of(array)
     return [cell.decode(errors="replace") if isinstance(cell, bytes) else cell for cell in cells]
@@ -197,28 +197,16 @@ class _ColumnCheck:
 
 
 def _is_in(records: Sequence[dict[str, Any]], name: str) -> bool:
-    return any(_pick(record, name, _NOTHING) is not _NOTHING for record in records)
+    return any(pick(record, name, _NOTHING) is not _NOTHING for record in records)
 
 
 _NOTHING = object()
 
 
-def _pick(record: dict[str, Any], name: str, default: object = None) -> Any:
-    """Return a field of a JSON object by its name, or that of an inner object by names with dots between."""
-    if name in record or "." not in name:
-        return record.get(name, default)
-    value: Any = record
-    for inner in name.split("."):
-        if not isinstance(value, dict) or inner not in value:
-            return default
-        value = value[inner]
-    return value
-
-
 def _pick_exact(record: dict[str, Any], name: str) -> Any:
-    """Return a field as `_pick` does, or the bytes of `NAME_base64` if the record has some. Raises InvalidRow."""
+    """Return a field as `pick` does, or the bytes of `NAME_base64` if the record has some. Raises InvalidRow."""
     encoded = record.get(name + BASE64_SUFFIX)
-    return from_base64(encoded, name + BASE64_SUFFIX) if encoded else _pick(record, name)
+    return from_base64(encoded, name + BASE64_SUFFIX) if encoded else pick(record, name)
 
 
 def _has_base64(batch: pa.RecordBatch, columns: Columns) -> bool:
@@ -240,13 +228,13 @@ def _from_records(chunk: RecordChunk, columns: Columns, times: TimeReader, rejec
     timestamps, problems = times.of_cells(time_cells(chunk, columns, times), columns.time_name)
     owners, ids, values, kept = [], [], [], []
     used = frozenset(columns.used)
-    pick = _pick if columns.value is None else _pick_exact
+    field = pick if columns.value is None else _pick_exact
     for at, record in enumerate(chunk.records):
         try:
-            owner = owner_of(pick(record, columns.owner))
+            owner = owner_of(field(record, columns.owner))
             if at in problems:
                 raise InvalidRow(*problems[at])
-            item_id = id_of([pick(record, name) for name in columns.id])
+            item_id = id_of([field(record, name) for name in columns.id])
             value = _value(record, columns, used)
         except InvalidRow as invalid:
             rejects.add(chunk.rows[at], invalid.args[0], record, *invalid.args[1:])
@@ -306,10 +294,10 @@ def _field(batch: pa.RecordBatch, option: str, name: str) -> pa.Array:
 def _reason(record: dict[str, Any], columns: Columns, time_problem: tuple[str, ...] | None) -> tuple[str, ...]:
     """Return why a row can't be loaded, and its details, by the rules for single rows."""
     try:
-        owner_of(_pick(record, columns.owner))
+        owner_of(pick(record, columns.owner))
         if time_problem is not None:
             return time_problem
-        id_of([_pick(record, name) for name in columns.id])
+        id_of([pick(record, name) for name in columns.id])
         _value(record, columns, frozenset(columns.used))
     except InvalidRow as invalid:
         return invalid.args

@@ -7,24 +7,21 @@ import lzma
 import re
 import zipfile
 import zlib
-from collections.abc import Iterator, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from io import BufferedReader, StringIO, TextIOWrapper
-from itertools import groupby
 from pathlib import Path, PurePath
 from typing import Any, Literal, get_args
 
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
-import pyarrow.compute as pc
-import pyarrow.ipc
-import pyarrow.parquet
 
 from ...cluster.errors import InvalidRequest
 from ...cluster.support.arrow_cells import period_starts, period_unit
 from .chat_files import is_chat, read_chat
+from .columnar_files import CHUNK_BYTES, CHUNK_ROWS, ParquetBatches, read_arrow
 from .csv_files import SAMPLE_CHARS, distinct, find_layout, read_csv
 from .encodings import as_utf8
 from .json_files import find_records, read_json
@@ -35,10 +32,6 @@ from .rejects import Rejects
 from .unpacking import COMPRESSED_SUFFIXES, keep_copy, unpacked
 
 Format = Literal["parquet", "arrow", "csv", "tsv", "jsonl", "whatsapp"]
-
-CHUNK_ROWS = 8_192
-CHUNK_BYTES = 16 << 20
-_READ_BUFFER_BYTES = 1 << 20
 
 _SUFFIXES: dict[str, Format] = {
     ".parquet": "parquet",
@@ -106,7 +99,8 @@ def open_source(
     `options`: a text is the format. `wanted`: the columns that the caller needs (`Columns.used`); they identify the
     header line, the separator and the list of records.
 
-    Raises InvalidRequest, here or from the chunks, when the file as a whole can't be read.
+    Raises InvalidRequest, here or from the chunks, when the file as a whole can't be read. Its field `is_empty` is set
+    if that is only because the file has nothing in it.
     """
     if isinstance(place, Path):
         place = InputPlace.of(place)
@@ -125,7 +119,7 @@ def open_source(
         if kind == "parquet":
             source = _open_parquet(place, wanted, notes)
         elif kind == "arrow":
-            source = _open_arrow(place, wanted, notes)
+            source = _open_arrow(place, rejects, wanted, notes)
         elif kind == "jsonl":
             source = _open_json(place, rejects, options, wanted, notes)
         elif kind == "whatsapp":
@@ -221,6 +215,8 @@ def _recognised_format(place: InputPlace, given: str | None, notes: list[str]) -
             by_content = "jsonl"
         elif by_content is None and is_chat(beginning):
             by_content = "whatsapp"
+        if not beginning:
+            raise InvalidRequest(f"{place.name} is empty", is_empty=True) from None
         if by_content is None:
             raise
         by_suffix = None
@@ -242,75 +238,33 @@ _OTHER_FORMATS = {
 
 
 def _open_parquet(place: InputPlace, wanted: Sequence[str], notes: list[str]) -> Source:
-    # Without pre-buffering and with a buffer per column, a row group of any size is read in pieces. INT96, which Spark
-    # writes, would overflow as nanoseconds: it reaches from 4713 BC to far beyond the year 9999.
-    file = pa.parquet.ParquetFile(
-        _random_access(place), buffer_size=_READ_BUFFER_BYTES, pre_buffer=False, coerce_int96_timestamp_unit="us"
-    )
-    groups = [file.metadata.row_group(group) for group in range(file.metadata.num_row_groups)]
-    row_bytes = [max(1, group.total_byte_size // max(1, group.num_rows)) for group in groups]
-    # For each row group, so that one with a large value doesn't have all others read row by row.
-    batch_rows = [max(1, min(CHUNK_ROWS, CHUNK_BYTES >> size.bit_length())) for size in row_bytes]
-    columns = [file.schema.column(at) for at in range(len(file.schema))]
-    int96 = {column.path for column in columns if column.physical_type == "INT96"}
-
-    def batches() -> Iterator[pa.RecordBatch]:
-        with closing(file):
-            for rows, alike in groupby(range(len(groups)), batch_rows.__getitem__):
-                for batch in file.iter_batches(batch_size=rows, row_groups=list(alike), use_threads=False):
-                    yield _with_nanoseconds(batch, int96, wanted) if int96 else batch
-
-    names, chunks = _tidy(file.schema_arrow, _numbered(batches()), wanted, place.name, notes)
-    return Source(names, file.metadata.num_rows, chunks, notes, in_utc=frozenset(int96))
+    with ExitStack() as on_error:
+        batches = ParquetBatches(on_error.enter_context(_random_access(place, pa.OSFile)), place.name, wanted)
+        names, chunks = _tidy(batches.schema, _numbered(iter(batches)), wanted, place.name, notes)
+        if not names and not batches.rows:  # as pandas writes an empty frame
+            raise InvalidRequest(f"{place.name} is empty: it has neither rows nor columns", is_empty=True)
+        on_error.pop_all()
+    return Source(names, batches.rows, chunks, notes, in_utc=batches.int96)
 
 
-def _with_nanoseconds(batch: pa.RecordBatch, names: set[str], wanted: Sequence[str]) -> pa.RecordBatch:
-    """Give INT96 timestamps nine digits after the second in all chunks, also in those that reach beyond 2262."""
-    arrays = []
-    for name, array in zip(batch.schema.names, batch.columns, strict=True):
-        if name in names:
-            try:
-                array = array.cast(pa.timestamp("ns"))
-            except pa.ArrowInvalid:
-                if name not in wanted:
-                    array = pc.binary_join_element_wise(array.cast(pa.string()), "000", "")
-        arrays.append(array)
-    return pa.RecordBatch.from_arrays(arrays, batch.schema.names)
+def _open_arrow(place: InputPlace, rejects: Rejects, wanted: Sequence[str], notes: list[str]) -> Source:
+    with ExitStack() as on_error:
+        schema, batches = read_arrow(on_error.enter_context(_random_access(place, pa.memory_map)), place.name, rejects)
+        names, chunks = _tidy(schema, _numbered(batches), wanted, place.name, notes)
+        on_error.pop_all()
+    return Source(names, None, chunks, notes)
 
 
-def _random_access(place: InputPlace) -> Any:
+def _random_access(place: InputPlace, open_local: Callable[[str], pa.NativeFile]) -> pa.NativeFile:
     """Open a file for a reader that needs all positions of it: a compressed one is unpacked to a temporary file."""
     file, is_packed = unpacked(place.open())
     if place.path is not None and not is_packed:
         file.close()
-        return str(place.path.absolute())  # Arrow would take `logs:old.parquet` for an address
+        return open_local(str(place.path))
     if isinstance(file, pa.NativeFile):
         return file
     with closing(file):
         return pa.PythonFile(keep_copy(file)(), "r")
-
-
-def _open_arrow(place: InputPlace, wanted: Sequence[str], notes: list[str]) -> Source:
-    opened = _random_access(place)
-    if isinstance(opened, str):
-        opened = pa.memory_map(opened) if Path(opened).stat().st_size else pa.OSFile(opened)
-    try:
-        is_file = opened.read(6) == b"ARROW1"
-        opened.seek(0)
-        reader = pa.ipc.open_file(opened) if is_file else pa.ipc.open_stream(opened)
-    except BaseException:
-        opened.close()
-        raise
-
-    def batches() -> Iterator[pa.RecordBatch]:
-        with closing(opened):
-            if is_file:
-                yield from (reader.get_batch(index) for index in range(reader.num_record_batches))
-            else:
-                yield from reader
-
-    names, chunks = _tidy(reader.schema, _numbered(batches()), wanted, place.name, notes)
-    return Source(names, None, chunks, notes)
 
 
 def _tidy(
@@ -380,7 +334,7 @@ def _open_json(
         return _open_utf8(place, options, notes)
 
     where = find_records(open_file, options.records, wanted, place.name, notes)
-    chunks = read_json(open_file, where, rejects, notes, options.max_record_mb << 20)
+    chunks = read_json(open_file, where, rejects, notes, wanted, options.max_record_mb << 20)
     return Source(None, None, (RecordChunk(*chunk) for chunk in chunks), notes)
 
 
@@ -396,12 +350,11 @@ def _open_csv(
         lines = StringIO(file.read(SAMPLE_CHARS), newline="").readlines()
         if len(lines) > 1 and file.read(1):
             del lines[-1]  # it may be cut
-    layout = find_layout(lines, usual, options.separator, wanted, place.name, options.columns)
-    layout.escapes = options.escapes or layout.escapes
+    layout = find_layout(lines, usual, options, wanted, place.name)
     notes += layout.notes
 
     def chunks() -> Iterator[ColumnChunk]:
-        for columns, rows in read_csv(open_text, layout, rejects, notes, options.max_record_mb << 20):
+        for columns, rows in read_csv(open_text, layout, rejects, notes, place.name, options.max_record_mb << 20):
             arrays = [pa.array(column, pa.string()) for column in columns]
             yield ColumnChunk(pa.RecordBatch.from_arrays(arrays, layout.names), np.array(rows, dtype=np.int64))
 

@@ -20,11 +20,12 @@ import pyarrow as pa
 COMPRESSED_SUFFIXES = frozenset({".gz", ".gzip", ".zst", ".zstd", ".bz2", ".lz4", ".xz"})
 
 _BUFFER_BYTES = 256 << 10
+_MAX_LAYERS = 3  # Firehose compresses what CloudWatch has compressed
 # What compressed files begin with. Frames of Zstandard may be preceded by one to skip, as `pzstd` writes it.
 _BEGINNINGS = {
     "gzip": re.compile(rb"\x1f\x8b\x08"),
     "zstd": re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18"),
-    "bz2": re.compile(rb"BZh[1-9]\x31\x41\x59\x26\x53\x59"),
+    "bz2": re.compile(rb"BZh[1-9](?:\x31\x41\x59\x26\x53\x59|\x17\x72\x45\x38\x50\x90)"),  # a block, or the end
     "lz4": re.compile(rb"\x04\x22\x4d\x18"),
     "xz": re.compile(rb"\xfd7zXZ\x00"),
 }
@@ -34,15 +35,27 @@ def unpacked(file: Any) -> tuple[Any, bool]:
     """Return a file's content as a binary file, and whether it was compressed. The suffix plays no part in this."""
     beginning = file.read(16)
     file.seek(0)
-    kind = next((kind for kind, pattern in _BEGINNINGS.items() if pattern.match(beginning)), None)
-    if kind is None:
-        return file, False
+    content = file
+    for _ in range(_MAX_LAYERS):
+        kind = next((kind for kind, pattern in _BEGINNINGS.items() if pattern.match(beginning)), None)
+        if kind is None:
+            break
+        content = _decompressed(content, kind)
+        try:
+            beginning = content.peek()
+        except BaseException:
+            content.close()
+            raise
+    return content, content is not file
+
+
+def _decompressed(file: Any, kind: str) -> BufferedReader:
     if kind == "gzip":  # unlike Arrow's reader, it skips the zero bytes with which tapes and `dd` fill a block
-        return _Unpacked(gzip.GzipFile(fileobj=file, mode="rb"), file), True
+        return _Unpacked(gzip.GzipFile(fileobj=file, mode="rb"), file)
     if kind in ("xz", "bz2"):
         streams = _streams(file, lzma.LZMADecompressor if kind == "xz" else bz2.BZ2Decompressor)
-        return BufferedReader(Blocks(file, streams), _BUFFER_BYTES), True
-    return _Unpacked(pa.CompressedInputStream(file, kind), file), True
+        return BufferedReader(Blocks(file, streams), _BUFFER_BYTES)
+    return _Unpacked(pa.CompressedInputStream(file, kind), file)
 
 
 def _streams(file: Any, new_decompressor: Callable[[], Any]) -> Iterator[bytes]:

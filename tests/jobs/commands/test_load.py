@@ -149,3 +149,16 @@ def test_paths_may_be_relative_patterns_and_several(run: Run, tmp_path: Path) ->
     status, _, err = run("a*.csv", "missing.csv")
     assert status == 2
     assert "missing.csv" in err
+
+
+@pytest.mark.parametrize("options", [("--escapes", "database"), ("--null", "\\N")])
+def test_the_options_that_a_refusal_names_read_the_null_of_a_database(
+    run: Run, tmp_path: Path, options: tuple[str, str]
+) -> None:
+    (tmp_path / "rows.tsv").write_text(f"who\tat\tv\nann\t{int(time.time())}\t\\N\n")
+    status, _, told = run("rows.tsv")
+    assert status == 1
+    assert options[0] in told
+    status, shown, _ = run("rows.tsv", "--dry-run", *options)
+    assert status == 0
+    assert '{"v":null}' in shown

@@ -47,7 +47,7 @@ def test_with_a_column_of_values_only_that_one_counts(tmp_path: Path) -> None:
     assert list(loaded.items.values()) == [b"[null]", b"1.0"]
 
 
-@pytest.mark.parametrize("bad", [r'"\ud800"', "1" * 5_000, "[" * 100_000, "1e999,", "Inf"], ids=lambda bad: bad[:8])
+@pytest.mark.parametrize("bad", [r'"\ud80"', "1" * 5_000, "[" * 100_000, "1e999,", "Inf"], ids=lambda bad: bad[:8])
 def test_an_infinity_excuses_no_other_fault(tmp_path: Path, bad: str) -> None:
     loaded = load_path(json_file(tmp_path, f'"dropped":1e999,"x":{bad}'), Columns("who", "at", value="x"))
     assert list(loaded.items.values()) == [b"1.0"]
