@@ -1,36 +1,32 @@
-"""AWS credential sources that obstore does not support: profiles, and some container endpoints.
+"""Hands obstore the credentials, the region and the profile that botocore finds.
 
-botocore, the core of boto3 and of AWS's command line, reads them. It is imported lazily, because that is slow.
+botocore is the core of boto3 and of AWS's command line. It is imported lazily, because that is slow.
 """
 
 from __future__ import annotations
 
 import os
+import threading
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-# If any of these variables is set, obstore finds the credentials itself, and they take precedence over the profile.
-_SOURCES = (
-    "AWS_ACCESS_KEY_ID",
-    "AWS_WEB_IDENTITY_TOKEN_FILE",
-    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
-    "AWS_SKIP_SIGNATURE",
-)
-_CONTAINER_URI = "AWS_CONTAINER_CREDENTIALS_FULL_URI"
-_PROFILE_SOURCES = {
-    *("aws_access_key_id", "credential_process", "sso_account_id", "login_session"),
-    *("role_arn", "source_profile", "credential_source"),
-}
-# obstore refreshes credentials five minutes before they expire, so a node picks up rotated keys within a minute.
-_CREDENTIALS_TTL = timedelta(minutes=6)
+_LOOK_AGAIN = timedelta(minutes=1)  # so soon a node picks up rotated keys
+_OBSTORES_MARGIN = timedelta(minutes=5)  # it asks again this long before the expiry that it is given
 
-_CONTAINER_FAILED = f"{_CONTAINER_URI} has provided none: it must be https, or name this machine or its agent"
 _PROFILE_FAILED = "the profile has provided none: `aws sts get-caller-identity` shows why; SSO needs `aws sso login`"
-SOURCE_FAILURES = (_CONTAINER_FAILED, _PROFILE_FAILED)
+_FAILED = {  # by botocore's name of the source
+    "env": "AWS_ACCESS_KEY_ID lacks its AWS_SECRET_ACCESS_KEY, or AWS_CREDENTIAL_EXPIRATION has passed",
+    "assume-role-with-web-identity": "the web identity has provided none: check its token file and its role",
+    "container-role": "the container's role has provided none: AWS_CONTAINER_CREDENTIALS_FULL_URI must be https, or "
+    "name this machine or its agent",
+    "iam-role": "the machine's role has provided none",
+}
+SOURCE_FAILURES = (_PROFILE_FAILED, *_FAILED.values())
 
 
 class NoAwsKeys(Exception):
-    """A credential source failed. `why` is one of `SOURCE_FAILURES`.
+    """No source has credentials, or one has failed: then `why` is one of `SOURCE_FAILURES`.
 
     obstore passes on only the text of an exception, so the text includes the class name.
     """
@@ -41,41 +37,36 @@ class NoAwsKeys(Exception):
 
 def aws_options(keys: tuple[str, str] | None = None) -> dict[str, Any]:
     """Return the credential and region arguments for `S3Store`. `keys` (id and secret) overrides all other sources."""
-    profile, options = _profile(), dict[str, Any]()
-    if "region" in profile and not os.environ.get("AWS_REGION") and not os.environ.get("AWS_DEFAULT_REGION"):
-        options["region"] = profile["region"]
-    if keys is not None:  # use a provider, or obstore would combine the keys with the environment's session token
-        given = {"access_key_id": keys[0], "secret_access_key": keys[1], "token": None, "expires_at": None}
-        return options | {"credential_provider": lambda: given}
-    if any(map(os.environ.get, _SOURCES)):
-        return options
-    # Without a provider, obstore falls back to the machine's role. That must never happen if the user names a source.
-    is_named = os.environ.get(_CONTAINER_URI) or os.environ.get("AWS_PROFILE") or profile.keys() & _PROFILE_SOURCES
-    if is_named or _files() is None or os.environ.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true":
-        options["credential_provider"] = _Provider()
-    return options
+    fixed = _keys_of_environment() if keys is None else _for_obstore(*keys)
+    return {
+        "credential_provider": _PROVIDER if fixed is None else lambda: fixed,
+        "region": _setting("region") or "us-east-1",  # else obstore would take an empty variable for a region
+    }
+
+
+def sends_checksums() -> bool:
+    """Return whether uploads have a checksum, as in AWS's tools. botocore knows this setting only since 1.36."""
+    setting = os.environ.get("AWS_REQUEST_CHECKSUM_CALCULATION") or _profile().get("request_checksum_calculation", "")
+    return setting.lower() != "when_required"
 
 
 def profile_endpoint() -> str:
     """Return the server for S3 that the profile names; "" if it names none, or its credentials are not used."""
     profile = profile_in_use()
-    ignored = os.environ.get("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS") or profile.get(
-        "ignore_configured_endpoint_urls", ""
-    )
-    if ignored.lower() == "true":
+    if not profile or _setting("ignore_configured_endpoint_urls"):
         return ""
-    own = (_files() or {}).get("services", {}).get(profile.get("services"), {}).get("s3") or {}
+    own = _files().get("services", {}).get(profile.get("services"), {}).get("s3") or {}
     return str((own if "endpoint_url" in own else profile).get("endpoint_url", ""))
 
 
 def profile_in_use() -> dict[str, str]:
-    """Return the settings of the profile; none if variables provide the credentials instead."""
-    return {} if any(map(os.environ.get, (*_SOURCES, _CONTAINER_URI))) else _profile()
+    """Return the settings of the profile; none if variables have the keys instead."""
+    return {} if os.environ.get("AWS_ACCESS_KEY_ID") else _profile()
 
 
 def profile_hash() -> int:
-    """Return a number that changes when the profile does."""
-    return hash(frozenset(_profile().items()))
+    """Return a number that changes when any profile does: one may take its keys from another."""
+    return hash(repr(_files()))
 
 
 def ca_bundle() -> str:
@@ -84,56 +75,113 @@ def ca_bundle() -> str:
 
 
 class _Provider:
-    """Gives obstore the keys of the container or of the profile. Raises NoAwsKeys."""
+    """Gives all clients of a process their keys, so that a role is assumed once, with one MFA code."""
 
     def __init__(self) -> None:
-        self._renewing: Any = None  # credentials that renew themselves; all others are read anew each time
+        self._lock = threading.Lock()
+        self._credentials: Any = None
+        self._source = ""
+        self._settings: object = None  # with which they were found
+        self._until = datetime.min.replace(tzinfo=UTC)
 
     def __call__(self) -> dict[str, Any]:
-        from botocore.credentials import ContainerProvider, RefreshableCredentials
+        """Raises NoAwsKeys."""
+        with self._lock:
+            try:
+                if keys := self._current_keys():
+                    return keys
+                why = ""
+            except Exception:  # it is not chained, since it may quote secrets
+                self._credentials, why = None, _FAILED.get(self._source, _PROFILE_FAILED)
+        raise NoAwsKeys(why)
 
-        in_container = bool(os.environ.get(_CONTAINER_URI))
-        if not in_container and not _profile().keys() & _PROFILE_SOURCES:
-            raise NoAwsKeys
-        try:
-            found = self._renewing or (ContainerProvider().load() if in_container else _profile_credentials())
-            keys = found.get_frozen_credentials()
-        except Exception:  # it is not chained, since it may quote secrets
-            self._renewing = None
-        else:
-            self._renewing = found if isinstance(found, RefreshableCredentials) else None
-            return {
-                "access_key_id": keys.access_key,
-                "secret_access_key": keys.secret_key,
-                "token": keys.token,
-                "expires_at": datetime.now(UTC) + _CREDENTIALS_TTL,
-            }
-        raise NoAwsKeys(_CONTAINER_FAILED if in_container else _PROFILE_FAILED)
+    def _current_keys(self) -> dict[str, Any] | None:
+        now = datetime.now(UTC)
+        settings = profile_hash(), {name: value for name, value in os.environ.items() if name.startswith("AWS_")}
+        is_due = not now < self._until <= now + _LOOK_AGAIN  # also if the clock was set back
+        if self._credentials is None or settings != self._settings or (is_due and not _expires(self._credentials)):
+            self._credentials, self._settings = self._search(), settings
+        if self._credentials is None:
+            return None
+        if is_due:
+            self._until = now + _LOOK_AGAIN
+        keys = self._credentials.get_frozen_credentials()  # botocore renews those that expire
+        ends_soon = _expires(self._credentials) and self._credentials.refresh_needed(2 * _LOOK_AGAIN.total_seconds())
+        expires_at = now if ends_soon else self._until + _OBSTORES_MARGIN  # `now`: obstore asks for each request
+        return _for_obstore(keys.access_key, keys.secret_key, keys.token, expires_at)
+
+    def _search(self) -> Any:
+        """Ask botocore's sources one by one, so that a failure can name its source."""
+        self._source = ""
+        session = _session(makes_requests=True)
+        sources = session.get_component("credential_provider")
+        if session.profile:  # who names a profile does not mean the machine's role
+            sources.remove("iam-role")
+        for source in sources.providers:
+            self._source = source.METHOD
+            if (found := source.load()) is not None:
+                return found
+        return None
 
 
-def _profile_credentials() -> Any:
+_PROVIDER = _Provider()
+
+
+def _keys_of_environment() -> dict[str, Any] | None:
+    """Return the keys in variables, unless they expire. A client keeps them, whatever the program sets later."""
+    from botocore.credentials import EnvProvider
+
+    with suppress(Exception):  # the provider meets the same failure, and names it
+        if (found := EnvProvider().load()) is not None and not _expires(found):
+            return _for_obstore(found.access_key, found.secret_key, found.token)
+    return None
+
+
+def _expires(credentials: Any) -> bool:
+    from botocore.credentials import RefreshableCredentials
+
+    return isinstance(credentials, RefreshableCredentials)
+
+
+def _for_obstore(key: str, secret: str, token: str | None = None, expires_at: datetime | None = None) -> dict[str, Any]:
+    return {"access_key_id": key, "secret_access_key": secret, "token": token or None, "expires_at": expires_at}
+
+
+def _session(*, makes_requests: bool = False) -> Any:
+    """Return a new session, in which AWS_REGION counts, and an empty variable does not, as Compose and CI pass them."""
     from botocore.session import Session
 
-    session = Session(profile=_profile_name())
-    session.get_component("credential_provider").remove("iam-role")  # the machine's role
-    return session.get_credentials()
+    changed = {}
+    for name, (key, variables, default, convert) in Session.SESSION_VARIABLES.items():
+        usual = [variables] if isinstance(variables, str) else list(variables or ())
+        own = ["AWS_REGION", *usual] if name == "region" else usual
+        if (own := [variable for variable in own if os.environ.get(variable) != ""]) != usual:
+            changed[name] = key, own, default, convert
+    return Session(changed, include_builtin_handlers=makes_requests)
 
 
-def _profile_name() -> str:
-    return os.environ.get("AWS_PROFILE") or "default"
+# A profile that is missing or malformed has no settings. The provider reports it, if its keys are needed.
+
+
+def _setting(name: str) -> Any:
+    from botocore.exceptions import BotoCoreError
+
+    with suppress(BotoCoreError):
+        return _session().get_config_variable(name)
+    return None
 
 
 def _profile() -> dict[str, str]:
-    settings = (_files() or {}).get("profiles", {}).get(_profile_name(), {})
-    return {name: value for name, value in settings.items() if isinstance(value, str)}
+    from botocore.exceptions import BotoCoreError
+
+    with suppress(BotoCoreError):
+        return {name: value for name, value in _session().get_scoped_config().items() if isinstance(value, str)}
+    return {}
 
 
-def _files() -> dict[str, Any] | None:
-    """Return what AWS's two files of settings hold now; None if they are malformed."""
-    from botocore.exceptions import ConfigParseError
-    from botocore.session import Session
+def _files() -> dict[str, Any]:
+    from botocore.exceptions import BotoCoreError
 
-    try:
-        return dict(Session(include_builtin_handlers=False).full_config)
-    except ConfigParseError:  # its cause may quote secrets from the file
-        return None
+    with suppress(BotoCoreError):
+        return dict(_session().full_config)
+    return {}

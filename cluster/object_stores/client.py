@@ -13,27 +13,33 @@ from typing import Any
 
 from ..errors import ConfigError
 from .address import StoreAddress
-from .aws_credentials import aws_options, ca_bundle, profile_endpoint
+from .aws_credentials import aws_options, ca_bundle, profile_endpoint, sends_checksums
 
 VARIABLE_PREFIXES = {"s3": "AWS_", "gs": "GOOGLE_", "az": "AZURE_"}
+_ENDPOINT_VARIABLES = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 
 
 def endpoint_of(address: StoreAddress) -> str:
     """Return the endpoint from the address or, for S3, from the environment or the profile; "" for the cloud's."""
     if address.endpoint or address.scheme != "s3":
         return address.endpoint
-    names = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
-    found = next(filter(None, map(os.environ.get, names)), "")
+    found = next(filter(None, map(os.environ.get, _ENDPOINT_VARIABLES)), "")
     return (found or ("" if address.keys else profile_endpoint())).rstrip("/")
 
 
 def new_client(
-    address: StoreAddress, *, retries: int, read_timeout_s: float | None = None, retry_for_s: float = 0.0
+    address: StoreAddress,
+    *,
+    retries: int,
+    read_timeout_s: float | None = None,
+    retry_for_s: float = 0.0,
+    may_be_locked: bool = False,
 ) -> Any:
     """Return an obstore client for the objects below an address. Sends no request. Raises ConfigError.
 
     `read_timeout_s` limits the wait for each byte of a response. Pass None if the caller has its own time-out.
     `retry_for_s`: go on after the `retries`, until this time has passed.
+    `may_be_locked`: send a checksum with each upload, which a bucket with Object Lock demands.
     """
     from obstore.store import AzureStore, GCSStore, S3Store
 
@@ -55,8 +61,12 @@ def new_client(
     options: dict[str, Any] = {"client_options": client, "retry_config": retry}
     if scheme == "s3":
         options |= aws_options(address.keys) | {"disable_bulk_delete": True}
+        if may_be_locked and sends_checksums():
+            options["checksum_algorithm"] = "SHA256"
         if address.region:
             options["region"] = address.region
+        if not endpoint and os.environ.keys() & _ENDPOINT_VARIABLES:  # obstore would take an empty one for a server
+            endpoint = f"https://s3.{options['region']}.amazonaws.com"
     if address.is_anonymous:
         options["skip_signature"] = True
     if endpoint:

@@ -14,8 +14,9 @@ from .store import Trouble
 
 _STATUS = re.compile(r"(?:status |\()code: (\d{3})")
 _CODE = re.compile(r"(?:<Code>|code: \")((?:KMS\.|X)?[A-Z][a-z][A-Za-z]{2,48})[<\"]")
-_TOKEN_REQUEST = re.compile(r"/latest/(api/token|meta-data)|AssumeRoleWith|token request|TokenRequest|/oauth2/")
+_TOKEN_REQUEST = re.compile(r"token request|TokenRequest|/oauth2/")
 _NO_KEY = ("NoSuchKey", "BlobNotFound")
+_ARCHIVED = ("InvalidObjectState", "BlobArchived")
 _NO_BUCKET = ("NoSuchBucket", "ContainerNotFound")
 _BAD_KEYS = (
     "InvalidAccessKeyId",
@@ -36,6 +37,14 @@ _WHY_UNREACHABLE = {
 _VERBS = {"get": "read", "put": "write", "list": "list", "remove": "remove"}
 _BAD_KEYS_OF_GARAGE = re.compile(r"Forbidden: (Invalid signature|No such key)")
 _CLOCK = re.compile(r"RequestTimeTooSkewed|Request date header too (old|far)|Date is too old")
+_CHECKSUM = re.compile(r"x-amz-checksum-|Content-MD5")
+_NEEDS_CHECKSUM = (
+    "has Object Lock on this bucket, and so wants checksums: the cold tier needs a bucket without it; for backups and "
+    "exports, unset AWS_REQUEST_CHECKSUM_CALCULATION"
+)
+_REFUSES_CHECKSUM = (
+    "refuses the checksum of an upload: if it knows none, set AWS_REQUEST_CHECKSUM_CALCULATION=when_required"
+)
 _KMS_RIGHT = re.compile(r"\bkms:[A-Z][A-Za-z]{2,48}\b")
 _NO_RIGHT = ("AccessDenied", "AuthorizationPermissionMismatch")
 _NO_RIGHT_IN_AZURES_BATCH = "not authorized to perform this operation using this permission"
@@ -50,7 +59,6 @@ _WHY_REFUSED = {
     "Cloud KMS": "the bucket's KMS key can't be used",
     "object lock": "the object is locked",
     "quota is reached": "the bucket's quota is used up",
-    "<Code>InvalidObjectState<": "the object is archived",
     "<Code>AuthorizationFailure<": "check the network rules of the account, and the scope of a SAS key",
 }
 
@@ -59,13 +67,15 @@ class Diagnosis(NamedTuple):
     """Why a request failed.
 
     `what` completes the sentence "the object store ...". `status` is the HTTP status, or 0 if there is none.
-    `is_missing` means that the bucket exists but the key does not.
+    `is_missing` means that the bucket exists but the key does not. `is_archived`: the object can't be read until it is
+    fetched from a class such as Glacier.
     """
 
     trouble: Trouble
     what: str
     status: int = 0
     is_missing: bool = False
+    is_archived: bool = False
 
 
 NO_CREDENTIALS = Diagnosis(
@@ -93,7 +103,7 @@ def diagnose(kind: str, error: BaseException) -> Diagnosis:
         return OTHER_REGION
     if answer:
         trouble, what = _refusal(verb, status, code, text)
-        return Diagnosis(trouble, f"{what} ({answer})", status)
+        return Diagnosis(trouble, f"{what} ({answer})", status, is_archived=code in _ARCHIVED)
     if "HttpError" in text or "reqwest" in text:
         why = next((why for sign, why in _WHY_UNREACHABLE.items() if sign in text), "the connection failed")
         return Diagnosis("away", f"can't be reached: {why}")
@@ -105,6 +115,10 @@ def diagnose(kind: str, error: BaseException) -> Diagnosis:
 def _refusal(verb: str, status: int, code: str, text: str) -> tuple[Trouble, str]:
     if code in _NO_BUCKET:
         return "no bucket", "has no such bucket"
+    if code in _ARCHIVED:
+        return "failed", f"refuses to {verb}: the object is archived"
+    if verb == "write" and status in (400, 501) and _CHECKSUM.search(text):
+        return "failed", _NEEDS_CHECKSUM if "Object Lock" in text else _REFUSES_CHECKSUM
     if _CLOCK.search(text):
         return "failed", f"refuses to {verb}: the clock of this machine differs too much from its own"
     if code in _BAD_KEYS or status == 401 or _BAD_KEYS_OF_GARAGE.search(text):

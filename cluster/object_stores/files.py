@@ -89,6 +89,11 @@ class _RequestFailed(OSError):
         self.diagnosis = diagnosis
 
 
+def is_archived(error: BaseException) -> bool:
+    """Return whether a read of `BucketFiles` has failed because the object is archived."""
+    return isinstance(error, _RequestFailed) and error.diagnosis.is_archived
+
+
 class BucketFiles:
     """File access to the bucket that an address names. The address's path is ignored."""
 
@@ -173,6 +178,18 @@ class BucketFiles:
             if not failed.diagnosis.is_missing:
                 raise
 
+    def keeps_versions(self, folder: str) -> bool:
+        """Return whether the newest object below a folder would remain, as a version, if it were removed.
+
+        Object Lock implies that. Asking for the bucket's own settings would take further rights.
+        """
+        if self._address.scheme == "gs":  # there every object has a version, whether it is kept or not
+            return False
+        for info in sorted(self._list(_key(folder), recursive=True), key=lambda info: -info.mtime_ns):
+            if (found := self._head(_key(info.path))) is not None:
+                return found["version"] not in (None, "null")
+        return False
+
     # ------------------------------------------------------------ finding
 
     def _find(self, path: str) -> Any:
@@ -256,7 +273,11 @@ class BucketFiles:
         if kind not in self._clients:
             try:
                 self._clients[kind] = new_client(
-                    address, retries=_RETRIES, read_timeout_s=read_timeout_s, retry_for_s=retry_for_s
+                    address,
+                    retries=_RETRIES,
+                    read_timeout_s=read_timeout_s,
+                    retry_for_s=retry_for_s,
+                    may_be_locked=True,
                 )
             except ConfigError as error:
                 raise OSError(error.message) from None

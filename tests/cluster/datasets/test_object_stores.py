@@ -266,7 +266,6 @@ def test_the_nodes_read_the_ranges_for_a_reader_that_lacks_something(
         for name in ENVIRONMENT:
             monkeypatch.delenv(name)
         monkeypatch.setenv("HOME", str(tmp_path))
-        monkeypatch.setenv("AWS_METADATA_ENDPOINT", real.of_readers.endpoint)  # never that of a cloud
     real.of_readers.fail("away" if lack == "route" else "deny")
     try:
         direct, relayed = real.scan()

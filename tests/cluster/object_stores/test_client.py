@@ -10,14 +10,19 @@ import ssl
 import subprocess
 import traceback
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from functools import partialmethod
 from pathlib import Path
+from unittest.mock import Mock
 
+import obstore
 import pytest
-from servers.cloud_stores import BUCKET, Cloud, cloud_store, use_dummy_credentials
+from botocore.credentials import AssumeRoleProvider
+from servers.cloud_stores import BUCKET, Cloud, cloud_store, use_dummy_credentials, use_machine_role
 from servers.minio_server import SECRET
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import ConfigError, Unavailable
-from timetier.cluster.object_stores import client
+from timetier.cluster.object_stores import aws_credentials, client
 from timetier.cluster.object_stores.address import StoreAddress
 from timetier.cluster.object_stores.aws_credentials import aws_options
 from timetier.cluster.object_stores.cloud import open_store
@@ -30,12 +35,15 @@ def keyless(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Cloud]:
     """A store for a client without keys. A second mock stands for the machine's role, which must not be asked."""
     use_dummy_credentials(monkeypatch, tmp_path)
     with cloud_store() as cloud, cloud_store() as metadata:
-        monkeypatch.setenv("AWS_METADATA_ENDPOINT", metadata.endpoint)
-        monkeypatch.setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", metadata.endpoint)  # botocore's name for it
+        use_machine_role(monkeypatch, metadata.endpoint)
         monkeypatch.delenv("AWS_ACCESS_KEY_ID")
         monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
         yield cloud
         assert not metadata.seen
+
+
+def as_in_a_new_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(aws_credentials, "_PROVIDER", aws_credentials._Provider())
 
 
 def put(cloud: Cloud) -> str:
@@ -62,7 +70,7 @@ def test_a_container_has_its_own_role(
 def test_a_container_without_a_role_is_named(keyless: Cloud, monkeypatch: pytest.MonkeyPatch, scheme: str) -> None:
     monkeypatch.setattr("botocore.utils.ContainerMetadataFetcher.SLEEP_TIME", 0)
     monkeypatch.setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", keyless.endpoint.replace("http", scheme))
-    with pytest.raises(Unavailable, match=r"AWS_CONTAINER_CREDENTIALS_FULL_URI has provided none: .* must be https"):
+    with pytest.raises(Unavailable, match="role has provided none: AWS_CONTAINER_CREDENTIALS_FULL_URI must be https"):
         put(keyless)
 
 
@@ -76,6 +84,7 @@ def test_a_program_provides_the_keys_of_a_profile(
     (tmp_path / "aws").write_text(f"#!/bin/sh\necho '{json.dumps(json.loads(KEYS) | {'Version': 1})}'\n")
     assert "Credential=LENT/" in put(keyless)
     (tmp_path / "aws").write_text(f"#!/bin/sh\necho {SECRET} >&2\nexit 1\n")
+    as_in_a_new_process(monkeypatch)
     with pytest.raises(Unavailable, match="the profile has provided none") as failed:
         put(keyless)
     assert SECRET not in "".join(traceback.format_exception(failed.value))
@@ -106,6 +115,71 @@ def test_the_keys_of_a_profile_are_read_anew_at_each_refresh(monkeypatch: pytest
     for key in ("OLD", "NEW"):
         (tmp_path / "keys").write_text(f"[mine]\naws_access_key_id = {key}\naws_secret_access_key = s\n")
         assert provider()["access_key_id"] == key
+        assert provider()["expires_at"] <= datetime.now(UTC) + timedelta(minutes=6), "obstore asks within a minute"
+
+
+@pytest.mark.parametrize(
+    ("variables", "key", "region"),
+    [
+        ({"AWS_DEFAULT_PROFILE": "work"}, "of-work", "work-1"),
+        ({"AWS_DEFAULT_PROFILE": "", "AWS_PROFILE": "work", "AWS_REGION": "test-2"}, "of-work", "test-2"),
+        ({"AWS_PROFILE": "", "AWS_ACCESS_KEY_ID": "", "AWS_REGION": ""}, "of-default", "us-east-1"),
+        ({"AWS_REGION": "", "AWS_DEFAULT_REGION": "test-3"}, "of-default", "test-3"),
+        ({"AWS_REGION": "test-2", "AWS_DEFAULT_REGION": "test-3"}, "of-default", "test-2"),
+        ({"AWS_ACCESS_KEY_ID": "own", "AWS_SECRET_ACCESS_KEY": "s", "AWS_SESSION_TOKEN": ""}, "own", "us-east-1"),
+    ],
+)
+def test_variables_choose_keys_and_region_unless_they_are_empty(
+    keyless: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, variables: dict[str, str], key: str, region: str
+) -> None:
+    keys = "[{0}]\naws_access_key_id = of-{0}\naws_secret_access_key = s\naws_session_token =\n"
+    (tmp_path / "keys").write_text(keys.format("default") + keys.format("work") + "region = work-1\n")
+    for name, value in {**variables, "AWS_SHARED_CREDENTIALS_FILE": str(tmp_path / "keys")}.items():
+        monkeypatch.setenv(name, value)
+    asyncio.run(open_store(f"s3://{BUCKET}/p", keyless.endpoint).put("a", b"a"))
+    signature = keyless.seen[-1][1]
+    assert f"Credential={key}/" in signature and f"/{region}/" in signature and "security-token" not in signature
+
+
+def test_an_empty_endpoint_counts_as_none(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    def url() -> str:  # signing sends no request
+        store = client.new_client(StoreAddress("s3", BUCKET, region="test-1"), retries=0)
+        return obstore.sign(store, "GET", "a", timedelta(minutes=1)).partition("?")[0]
+
+    use_dummy_credentials(monkeypatch, tmp_path)
+    usual = url()
+    monkeypatch.setenv("AWS_ENDPOINT_URL", "")
+    assert url() == usual
+
+
+def test_keys_that_end_within_a_minute_are_not_kept_for_one(
+    keyless: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (tmp_path / "config").write_text(f"[default]\ncredential_process = cat {tmp_path}/keys\nregion = test-1\n")
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
+    target = Target.of(f"s3://{BUCKET}?endpoint={keyless.endpoint}")
+    for key in ("FIRST", "SECOND"):
+        ends = (datetime.now(UTC) + timedelta(seconds=50)).isoformat()
+        keys = {"Version": 1, "AccessKeyId": key, "SecretAccessKey": "s", "Expiration": ends}
+        (tmp_path / "keys").write_text(json.dumps(keys))
+        target.write("a", [b"a"])
+        assert f"Credential={key}/" in keyless.seen[-1][1]
+
+
+def test_the_role_of_the_machine_is_the_last_source_and_no_named_profile_gets_it(
+    keyless: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    roles = "latest/meta-data/iam/security-credentials/"
+    keyless.objects |= {roles: b"mine", f"{roles}mine": KEYS.encode()}
+    monkeypatch.setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", f"{keyless.endpoint}/{BUCKET}/")
+    assert "Credential=LENT/" in put(keyless)
+    (tmp_path / "config").write_text("[profile work]\nregion = test-1\n")
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
+    monkeypatch.setenv("AWS_DEFAULT_PROFILE", "work")
+    keyless.seen.clear()
+    with pytest.raises(Unavailable, match="needs credentials"):
+        put(keyless)
+    assert not keyless.seen
 
 
 @pytest.mark.parametrize(
@@ -126,8 +200,16 @@ def test_the_keys_of_a_profile_go_to_its_endpoint(
 
 
 @pytest.mark.medium
-def test_the_role_of_a_profile_is_assumed(keyless: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_the_role_of_a_profile_is_assumed_with_one_mfa_code(
+    keyless: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     role = "role_arn = arn:aws:iam::000000000000:role/backups\nsource_profile = base\nregion = test-1"
+    role += "\nmfa_serial = arn:aws:iam::000000000000:mfa/device"
+    prompt = Mock(return_value="123456")
+    monkeypatch.setattr(
+        "botocore.credentials.AssumeRoleProvider.__init__",
+        partialmethod(AssumeRoleProvider.__init__, prompter=prompt),
+    )
     base = "aws_access_key_id = BASE\naws_secret_access_key = s"
     (tmp_path / "config").write_text(f"[default]\n{role}\n[profile base]\n{base}\n")
     monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
@@ -141,7 +223,11 @@ def test_the_role_of_a_profile_is_assumed(keyless: Cloud, monkeypatch: pytest.Mo
         )
         assert "Credential=LENT/" in put(keyless)
         assert "Credential=BASE/" in sts.seen[0][1]
+        put(keyless)
+        Target.of(f"s3://{BUCKET}?endpoint={keyless.endpoint}").write("large", [bytes(300_000)])
+        assert (len(sts.seen), prompt.call_count) == (1, 1), "all clients of a process share the role"
         sts.refusal = 403, ""
+        as_in_a_new_process(monkeypatch)
         with pytest.raises(Unavailable, match="the profile has provided none"):
             put(keyless)
 

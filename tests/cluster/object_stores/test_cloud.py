@@ -10,7 +10,15 @@ from collections.abc import Awaitable, Iterator
 from pathlib import Path
 
 import pytest
-from servers.cloud_stores import BUCKET, MODIFIED_S, Cloud, cloud_store, error_xml, use_dummy_credentials
+from servers.cloud_stores import (
+    BUCKET,
+    MODIFIED_S,
+    Cloud,
+    cloud_store,
+    error_xml,
+    use_dummy_credentials,
+    use_machine_role,
+)
 from servers.faulty_proxy import Proxy
 from servers.minio_server import SECRET, S3Server
 from timetier.cluster.errors import ConfigError, Unavailable
@@ -32,7 +40,7 @@ def _only_dummy_credentials(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> 
 @pytest.fixture
 def cloud(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cloud]:
     with cloud_store() as found:
-        monkeypatch.setenv("AWS_METADATA_ENDPOINT", found.endpoint)  # for the tests without keys
+        use_machine_role(monkeypatch, found.endpoint)  # for the tests without keys
         yield found
 
 
@@ -208,7 +216,7 @@ def test_without_keys_the_error_says_so(
     for name, value in {**variables, "AWS_SHARED_CREDENTIALS_FILE": str(tmp_path / "broken")}.items():
         monkeypatch.setenv(name, value)
     assert "needs credentials" in failure(open_store(URL, cloud.endpoint, "test-1").get("a")).message
-    assert [path for path, _ in cloud.seen] == ([] if variables or malformed else ["/latest/api/token"])
+    assert [path for path, _ in cloud.seen[:1]] == ([] if variables or malformed else ["/latest/api/token"])
 
 
 def test_the_proxy_of_the_environment_is_used(cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -152,7 +152,6 @@ def test_the_region_of_a_bucket_is_found(monkeypatch: pytest.MonkeyPatch) -> Non
 
 def test_without_credentials_a_public_bucket_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
     with cloud_store() as cloud:
-        monkeypatch.setenv("AWS_METADATA_ENDPOINT", cloud.endpoint)
         monkeypatch.delenv("AWS_ACCESS_KEY_ID")
         monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
         uri, cloud.objects["a.csv"] = f"s3://{BUCKET}/a.csv?endpoint={cloud.endpoint}&region=test-1", b"a"

@@ -42,10 +42,17 @@ def use_dummy_credentials(monkeypatch: pytest.MonkeyPatch, home: Path) -> None:
         if name.startswith(("AWS_", "GOOGLE_", "AZURE_")) and name != "AWS_ACCESS_KEY_ID":
             monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(home))
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
     monkeypatch.setenv("GOOGLE_BEARER_TOKEN", SECRET)
     monkeypatch.setenv("AZURE_STORAGE_ACCOUNT_NAME", "dummy")
     monkeypatch.setenv("AZURE_STORAGE_SAS_KEY", f"sig={SECRET}")
+
+
+def use_machine_role(monkeypatch: pytest.MonkeyPatch, endpoint: str) -> None:
+    """Let a mock stand for the service that has the role of an AWS machine."""
+    monkeypatch.setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", endpoint)
+    monkeypatch.delenv("AWS_EC2_METADATA_DISABLED")
 
 
 def error_xml(code: str, more: str = "") -> str:
