@@ -34,6 +34,7 @@ from ..cluster.node_names import in_tiers
 from ..cluster.status.nodes import NodeStatus
 from ..cluster.support import formatting
 from ..cluster.support.durable_file import make_folder_durably
+from ..cluster.support.system_entries import SYSTEM_ENTRIES
 from .commands.common import json_option, keep_stdout_clean, note, one_line, progress, show, table_of
 from .commands.scale import checked_by, cold_prefix
 from .commands.sink import follow_sink
@@ -161,7 +162,11 @@ def run_demo(data_dir: Path | None, step: Step, *, seed: int = 0, cold: ObjectPr
     Unavailable when the cluster does not start.
     """
     began = time.perf_counter()
-    if data_dir is not None and data_dir.exists() and any(path.name != LOGS for path in data_dir.iterdir()):
+    if (
+        data_dir is not None
+        and data_dir.exists()
+        and any(path.name != LOGS and not path.name.startswith(SYSTEM_ENTRIES) for path in data_dir.iterdir())
+    ):
         raise InvalidRequest(f"{data_dir} is not empty: pass a new or empty folder, or none for a temporary one")
     report = DemoReport(seed=seed)
     place = contextlib.nullcontext() if cold is None else own_prefix(cold, keep=data_dir is not None)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import os
 import zlib
 from pathlib import Path
 from typing import NamedTuple
@@ -17,7 +16,7 @@ from typing import NamedTuple
 import msgspec
 
 from ...cluster.errors import Unavailable
-from ...cluster.identity.folder_identity import IDENTITY_FILE, Refused, has_identity, is_in_use
+from ...cluster.identity.folder_identity import IDENTITY_FILE, Refused, is_in_use, nodes_with_data
 from ...cluster.identity.homes import MARKS, Folders
 from ...cluster.placement.topology_codec import decode_topology_file
 from ...cluster.support.durable_file import private_opener, write_durably
@@ -107,7 +106,7 @@ class CopyFiles:
         return Found(
             [file.kept.copy for file in files if file is not None and file.kept.copy is not None],
             [path.read_bytes() for path in _listed(self._folder) if path.suffix == ".map"],
-            [path.name for path in _listed(self._data_dir) if os.access(path, os.X_OK) and has_identity(path)],
+            nodes_with_data(self._data_dir),
         )
 
     def _owner(self, node: str) -> str:

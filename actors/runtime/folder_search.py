@@ -16,6 +16,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from ...cluster.identity.folder_identity import IDENTITY_FILE
 from ...cluster.identity.homes import MARKS, Disk, Folders, Home, Traces
 from ...cluster.support.error_reasons import root_cause
+from ...cluster.support.system_entries import SYSTEM_ENTRIES
 from .environments import pinned_python
 from .ray_nodes import Machine, live_machines, own_machine
 
@@ -39,7 +40,7 @@ def _visitor() -> Callable[[str, Marks], dict[str, tuple[Any, ...]]]:
 
     def listed(folder: Path) -> list[str] | None:
         try:
-            return [path.name for path in folder.iterdir()]
+            return [path.name for path in folder.iterdir() if not path.name.startswith(SYSTEM_ENTRIES)]
         except absent:
             return None
 

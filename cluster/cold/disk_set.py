@@ -13,6 +13,7 @@ from pathlib import Path
 
 from ..errors import InvalidRequest, Unavailable
 from ..messages.cold import DISK_ABSENT, DISK_FAILED, DISK_REPLACING, DISK_SERVES
+from ..support.system_entries import SYSTEM_ENTRIES
 from .disk import RETRY_AFTER_S, Disk
 from .disk_lanes import report_progress
 from .disk_markers import (
@@ -238,9 +239,10 @@ class DiskSet:
     def _names(self, disk: Disk) -> list[str]:
         """Return the files on the disk, except a marker half written before a crash, which the next one replaces."""
         try:
-            return [name for name in self._files.list_files(disk.folder) if name != PARTIAL_MARKER]
+            names = self._files.list_files(disk.folder)
         except FileNotFoundError:
             return []
+        return [name for name in names if name != PARTIAL_MARKER and not name.startswith(SYSTEM_ENTRIES)]
 
     def _empty(self, disk: Disk) -> None:
         for name in self._names(disk):

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import errno
 import json
+import re
 import secrets
 import shlex
 import threading
@@ -36,6 +37,7 @@ from ..gates import GatedFormat
 from ..support.durable_file import TEMPORARY_SUFFIX, make_folder_durably, write_durably
 from ..support.own_folder import FolderLock, FolderLost, OwnFolder, is_locked
 from ..support.system_calls import read_from_disk
+from ..support.system_entries import SYSTEM_ENTRIES
 from ..version import OLDEST_CLUSTER_VERSION
 from .folder_stamp import LOCK_FILE, ORIGIN_FILE, STAMP_FILE, keep_stamp
 from .lives import PAST_LIVES
@@ -47,6 +49,7 @@ FORMATS = GatedFormat({7: 7})
 OLDEST_FORMAT = 2
 TOKEN_BITS = 20
 IDENTITY_FILE = "IDENTITY"
+_OF_A_NODE = re.compile(r"(storage|cold)-[0-9]")
 
 _FIELDS: dict[str, type] = {
     "format": int,
@@ -240,6 +243,15 @@ def has_identity(folder: Path) -> bool:
     return True
 
 
+def nodes_with_data(data_dir: Path) -> list[str]:
+    """Return the sorted names of the nodes' folders that are formatted. Others are not looked into. Raises OSError."""
+    try:
+        paths = sorted(data_dir.iterdir())
+    except FileNotFoundError:
+        return []
+    return [path.name for path in paths if _OF_A_NODE.match(path.name) and has_identity(path)]
+
+
 def open_identity(folder: Path, cluster_id: str, node: str, *, may_format: bool, may_learn: bool = False) -> Identity:
     """Open and lock the data folder of `node`, and durably increment its boot number.
 
@@ -372,4 +384,4 @@ def _is_empty(folder: Path) -> bool:
     if not folder.exists():
         return True
     ignored = {LOCK_FILE, ORIGIN_FILE, STAMP_FILE, IDENTITY_FILE + TEMPORARY_SUFFIX}
-    return all(path.name in ignored for path in folder.iterdir())
+    return all(path.name in ignored or path.name.startswith(SYSTEM_ENTRIES) for path in folder.iterdir())

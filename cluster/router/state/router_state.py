@@ -11,7 +11,7 @@ from ...config.changes import check_plain_text
 from ...config.model import Config, load_config
 from ...config.placement import NodePlace
 from ...errors import InvalidRequest
-from ...identity.folder_identity import Refused, has_identity
+from ...identity.folder_identity import Refused, nodes_with_data
 from ...placement.static_map import load_map
 from ...placement.topology import BEGINNING, COPYING, Restoring, Topology
 from ...support.durable_file import write_durably
@@ -179,7 +179,7 @@ class RouterState:
 
 def _refuse_orphans(data_dir: Path) -> None:
     """Raise Refused if the folder holds data of nodes: a new cluster must not be created on old data."""
-    orphans = sorted(path.name for path in data_dir.glob("*") if path.is_dir() and has_identity(path))
+    orphans = nodes_with_data(data_dir)
     if orphans:
         raise Refused(
             f"{data_dir} holds the data of {', '.join(orphans[:3])}, but router/state.json is missing: restore that "
