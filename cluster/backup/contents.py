@@ -9,9 +9,8 @@ from typing import Any
 
 from ..errors import Corrupt, InvalidRequest
 from ..keys import is_internal, is_parts_table
-from .erasure_files import ERASED_FOLDER
-from .format import COLD_FOLDER, COPIED, MANIFEST, Manifest, read_timelines, timelines_in
-from .reader import ColdSource, complete_backups, read_manifest, require_all
+from .format import COPIED, MANIFEST, Manifest, read_timelines, timelines_in
+from .reader import ColdSource, backup_folders, complete_backups, read_manifest, require_all
 from .salvage import describe_losses
 from .table_items import TableItems
 from .target import Target
@@ -40,12 +39,12 @@ class ListedBackup:
 
 def list_backups(target: Target) -> list[ListedBackup]:
     """Return the backups in a folder, the oldest first. Raises Unavailable."""
-    names = [name for name in target.entries()[0] if name not in (COLD_FOLDER, ERASED_FOLDER)]
+    names = backup_folders(target)
     return sorted((_listed(target, name) for name in names), key=lambda one: (one.began_us or 0, one.name))
 
 
 def _listed(target: Target, name: str) -> ListedBackup:
-    if target.size(f"{name}/{MANIFEST}") is None:
+    if not target.is_unreadable(name) and target.size(f"{name}/{MANIFEST}") is None:
         return ListedBackup(name, INCOMPLETE, "it has no manifest: it is being written, or has failed")
     listed = ListedBackup(name, WHOLE)
     try:

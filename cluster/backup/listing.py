@@ -1,11 +1,17 @@
-"""Lists a folder in the same way on every file system of pyarrow."""
+"""Lists a folder in the same way on every file system of pyarrow, and a local one that others use too."""
 
 from __future__ import annotations
 
+import os
+import re
+import stat
+from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.fs
+
+_PLAIN_NAME = re.compile(r"\w[\w.-]*", re.ASCII)  # as all names in a folder of backups are
 
 
 def list_folder(filesystem: Any, folder: str, *, recursive: bool = False) -> list[Any]:
@@ -28,3 +34,48 @@ def list_folder(filesystem: Any, folder: str, *, recursive: bool = False) -> lis
         else:
             entries[name] = entry
     return [entry for name, entry in entries.items() if name != "/"]
+
+
+def list_local_folder(folder: str) -> list[Any]:
+    """Do `list_folder` without what pyarrow fails on: names that are not UTF-8, and links that can't be followed."""
+    try:
+        paths = list(Path(folder or "/").iterdir())
+    except FileNotFoundError:
+        return []
+    found = []
+    for path in paths:
+        try:
+            facts = path.stat()
+            if stat.S_ISDIR(facts.st_mode):
+                found.append(pa.fs.FileInfo(f"{folder}/{path.name}", pa.fs.FileType.Directory))
+            elif stat.S_ISREG(facts.st_mode):
+                kind = pa.fs.FileType.File
+                found.append(
+                    pa.fs.FileInfo(f"{folder}/{path.name}", kind, size=facts.st_size, mtime_ns=facts.st_mtime_ns)
+                )
+        except (FileNotFoundError, UnicodeEncodeError):
+            continue
+        except OSError:
+            if not path.is_symlink():
+                raise
+    return found
+
+
+def is_unreadable(folder: Path) -> bool:
+    """Return whether this process lacks the right to look into a local folder."""
+    try:
+        os.scandir(f"{folder}/.").close()  # the dot takes the right to enter it too
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return False
+
+
+def is_foreign(folder: Path) -> bool:
+    """Return whether a local folder can't be read, and can't be a backup either, such as `lost+found`.
+
+    One that root has taken may be the latest, and needs the cold files beside it. So it is never passed over.
+    """
+    if not is_unreadable(folder):
+        return False
+    writers = 0, os.geteuid(), folder.parent.stat().st_uid
+    return not _PLAIN_NAME.fullmatch(folder.name) or folder.stat().st_uid not in writers

@@ -9,7 +9,7 @@ A target that a URI has named can be pickled, for a task on another machine. The
 or server, so a task first looks for a file that its job has seen (`Target.same_as_here`).
 
 Backups contain everything that users have written: on a local disk only their owner may read them, regardless of the
-umask. An existing folder keeps its mode.
+umask. An existing folder keeps its mode. It may be the root of a disk, with entries of others.
 """
 
 from __future__ import annotations
@@ -33,15 +33,16 @@ import pyarrow.fs
 from ..cold_placement import ObjectPrefix
 from ..errors import Corrupt, InvalidRequest, Unavailable
 from ..object_stores.access import UriAccess
-from ..object_stores.files import BucketFiles, open_files
+from ..object_stores.files import BucketFiles, is_archived, open_files
 from ..support import system_calls
 from ..support.durable_file import make_folder_durably, sync_folder
 from ..support.headway import note_headway
-from .listing import list_folder
+from .listing import is_foreign, is_unreadable, list_folder, list_local_folder
 from .redacted_uri import RedactedUri
 
 PIECE_BYTES = 4 << 20
 _REMOVALS_AT_ONCE = 32
+_RECORDS = "_"  # how the paths begin of files that are no part of a backup, and that nothing stands in for
 # They have no folders: creating one requires rights on the whole bucket, and leaves empty objects.
 _OBJECT_STORES = frozenset({"gcs", "abfs"})
 
@@ -127,11 +128,18 @@ class Target:
 
     def entries(self, folder: str = "") -> tuple[list[str], dict[str, int]]:
         """Return the sorted names of a folder's folders, and its files with their sizes. Raises Unavailable."""
-        with self._errors(f"list {folder or 'the files'}"):
-            found = list_folder(self.filesystem, self._path(folder))
+        found = self._list(folder)
         folders = sorted(entry.base_name for entry in found if entry.type == pa.fs.FileType.Directory)
         files = {entry.base_name: int(entry.size) for entry in found if entry.type == pa.fs.FileType.File}
         return folders, files
+
+    def folders(self) -> list[str]:
+        """Return the sorted names of the folders, without unreadable ones of others. Raises Unavailable."""
+        return [name for name in self.entries()[0] if not self._is_foreign(name)]
+
+    def is_unreadable(self, folder: str) -> bool:
+        """Return whether this user may not look into a folder of a local disk."""
+        return self._is_local and is_unreadable(Path(self._path(folder)))
 
     def find(self) -> dict[str, tuple[str, int]]:
         """Return all files below the folder by their base name: path and size of each. Raises Unavailable."""
@@ -140,17 +148,44 @@ class Target:
     def tree(self) -> dict[str, dict[str, ListedFile]]:
         """Return the files that lie directly in each of the folder's folders. Raises Unavailable."""
         folders: dict[str, dict[str, ListedFile]] = {}
-        for name, entry in self._files_below():
+        for name, entry in self._files_below(depth=1):
             if name.count("/") == 1:
                 written_s = math.inf if entry.mtime_ns is None else entry.mtime_ns / 1e9
                 folders.setdefault(name.partition("/")[0], {})[entry.base_name] = ListedFile(entry.size, written_s)
         return folders
 
-    def _files_below(self) -> list[tuple[str, Any]]:
-        with self._errors("list the files"):
-            found = list_folder(self.filesystem, self.path, recursive=True)
+    def describe_kept_versions(self) -> str:
+        """Return a sentence if what is removed from the folder remains in its bucket, else ""."""
+        try:
+            with self._errors("look for versions"):
+                if not (isinstance(self.filesystem, BucketFiles) and self.filesystem.keeps_versions(self.path)):
+                    return ""
+        except Unavailable as error:
+            return f"locked or old versions of removed files may remain: {error.message}"
+        return (
+            f"{self.uri} has versioning or Object Lock: locked and old versions of removed backups remain, with erased "
+            "data, until their lock has ended and a lifecycle rule for noncurrent versions removes them"
+        )
+
+    def _files_below(self, folder: str = "", depth: float = math.inf) -> Iterator[tuple[str, Any]]:
+        """Yield path and `FileInfo` of each file. On a local disk no more than `depth` folders are entered."""
         start = len(self.path) + 1
-        return [(entry.path[start:], entry) for entry in found if entry.type == pa.fs.FileType.File]
+        for entry in self._list(folder, recursive=not self._is_local):
+            name = entry.path[start:]
+            if entry.type == pa.fs.FileType.File:
+                yield name, entry
+            elif self._is_local and depth and not self._is_foreign(name):
+                yield from self._files_below(name, depth - 1)
+
+    def _list(self, folder: str, *, recursive: bool = False) -> list[Any]:
+        with self._errors(f"list {folder or 'the files'}"):
+            if self._is_local:
+                return list_local_folder(self._path(folder))
+            return list_folder(self.filesystem, self._path(folder), recursive=recursive)
+
+    def _is_foreign(self, folder: str) -> bool:
+        with self._errors(f"find {folder}"):
+            return self._is_local and is_foreign(Path(self._path(folder)))
 
     # ------------------------------------------------------------ writing
 
@@ -261,7 +296,7 @@ class Target:
             )
 
     def raw_pieces(self, name: str, piece_bytes: int = PIECE_BYTES) -> Iterator[bytes]:
-        """Yield a file's bytes, unchecked. Raises Corrupt if it is missing, Unavailable."""
+        """Yield a file's bytes, unchecked. Raises Corrupt if it is missing or archived, Unavailable."""
         with self._errors(f"read {name}"):
             try:
                 if isinstance(self.filesystem, BucketFiles):
@@ -271,7 +306,11 @@ class Target:
                     while piece := stream.read(piece_bytes):
                         note_headway()
                         yield piece
-            except (OSError, pa.ArrowException):
+            except (OSError, pa.ArrowException) as error:
+                if is_archived(error) and not name.startswith(_RECORDS):
+                    raise Corrupt(
+                        f"{name} of the backup is archived in {self.uri}: have the object store fetch it back"
+                    ) from None
                 self._require(name)  # only now, since it takes a request
                 raise
 

@@ -129,6 +129,7 @@ def test_backups_on_a_real_server_are_pruned_and_restored(tmp_path: Path, s3_ser
         manifest = find_backup(target, None)
         assert (await asyncio.to_thread(prune_backups, target, manifest.cluster_id, 1)).removed == ["one"]
         assert target.entries()[0] == ["cold", "two"] and check_backup(target, manifest).ok
+        assert target.describe_kept_versions() == ""
         async with ScriptedCluster(tmp_path / "b", name="b") as new:
             await restore_backup(new.view, new.client, new, target, manifest, settings=QUICK)
             assert await new.pages(timelines) == expected

@@ -13,7 +13,7 @@ import subprocess
 import time
 import zipfile
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from urllib.parse import quote, urlencode
 from xml.etree import ElementTree
@@ -128,6 +128,18 @@ class S3Server:
 
 class Minio(S3Server):
     """A running MinIO."""
+
+    def new_locked_url(self) -> str:
+        """Return the URL of a new bucket in which Object Lock keeps each version for a day."""
+        from botocore.session import Session
+
+        bucket, keys = f"locked-{next(_numbers)}", {"aws_access_key_id": KEY_ID, "aws_secret_access_key": SECRET}
+        client = Session().create_client("s3", REGION, endpoint_url=self.endpoint, **keys)
+        with closing(client):
+            client.create_bucket(Bucket=bucket, ObjectLockEnabledForBucket=True)
+            lock = {"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 1}}}
+            client.put_object_lock_configuration(Bucket=bucket, ObjectLockConfiguration=lock)
+        return f"s3://{bucket}"
 
     def add_key(self) -> str:
         """Return the id of a new key with all rights, whose secret is `SECRET`."""

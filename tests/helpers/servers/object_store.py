@@ -27,12 +27,17 @@ RIGHTS = (LOOK_AT_BUCKET, CREATE_BUCKET, LIST, GET, PUT, DELETE)
 
 
 class ObjectStore:
-    """One bucket. `objects`: bytes by key. `denied`: revoked rights. `asked`: right and key of each request."""
+    """One bucket. `objects`: bytes by key. `denied`: revoked rights. `asked`: right and key of each request.
+
+    `archived`: keys that can't be read until they are written anew. `is_locked`: uploads need a checksum, as on AWS.
+    """
 
     def __init__(self) -> None:
         self.objects: dict[str, bytes] = {}
         self.denied: set[str] = set()
         self.asked: list[tuple[str, str]] = []
+        self.archived: set[str] = set()
+        self.is_locked = False
         self.port = 0
 
     def uri(self, folder: str = "", *, key_id: str = KEY_ID, secret: str = SECRET) -> str:
@@ -63,8 +68,8 @@ def object_store() -> Iterator[ObjectStore]:
 
 
 class _Refusal(Exception):
-    def __init__(self, status: HTTPStatus, code: str) -> None:
-        super().__init__(code)
+    def __init__(self, status: HTTPStatus, code: str, message: str = "") -> None:
+        super().__init__(message or code)
         self.status = status
         self.code = code
 
@@ -90,7 +95,7 @@ class _Handler(BaseHTTPRequestHandler):
             else:
                 self._answer_about_bucket(bucket, query)
         except _Refusal as refusal:
-            text = f"<Error><Code>{refusal.code}</Code><Message>{refusal.code}</Message></Error>"
+            text = f"<Error><Code>{refusal.code}</Code><Message>{refusal}</Message></Error>"
             self._send(refusal.status, text.encode())
 
     def _answer_about_bucket(self, bucket: str, query: dict[str, str]) -> None:
@@ -141,6 +146,8 @@ class _Handler(BaseHTTPRequestHandler):
             if key not in store.objects:  # without the right to list, a missing key is not disclosed
                 denied = LIST in store.denied
                 raise _Refusal(*_FORBIDDEN if denied else (HTTPStatus.NOT_FOUND, "NoSuchKey"))
+            if key in store.archived and self.command == "GET":
+                raise _Refusal(HTTPStatus.FORBIDDEN, "InvalidObjectState")
             self._send_object(store.objects[key])
         elif self.command == "DELETE":
             self._require(DELETE, key)
@@ -148,6 +155,10 @@ class _Handler(BaseHTTPRequestHandler):
             self._send(HTTPStatus.NO_CONTENT)
         else:
             self._require(PUT, key)
+            if store.is_locked and "x-amz-checksum-sha256" not in self.headers:
+                needed = "Content-MD5 OR x-amz-checksum- HTTP header is required with Object Lock parameters"
+                raise _Refusal(HTTPStatus.BAD_REQUEST, "InvalidRequest", needed)
+            store.archived.discard(key)
             store.objects[key] = body
             self._send(HTTPStatus.OK, etag=True)
 

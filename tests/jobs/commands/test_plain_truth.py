@@ -64,6 +64,7 @@ def test_a_restore_of_nothing_fails_and_names_the_backup_that_has_the_items(
     assert "restored 1 timeline" in run("restore b --undelete --table moments --name first")
 
     (tmp_path / "b/failed").mkdir()
+    (tmp_path / "b/failed/items-00001.arrow").touch()
     (tmp_path / "b/third/items-00001.arrow").unlink()
     listed = json.loads(run("backup --json --namespace timetier list b"))["backups"]
     assert [(one["name"], one["state"], one["tables"]) for one in listed] == [
