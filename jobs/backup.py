@@ -14,7 +14,14 @@ import click
 from ..actors.client.backup_reports import BackupReports
 from ..actors.client.connection import connect_async
 from ..cluster.backup.check import check_in_shares
-from ..cluster.backup.destinations import LastBackup, describe_loss, last_backup_in, note_folder, record_backup
+from ..cluster.backup.destinations import (
+    LastBackup,
+    describe_loss,
+    known_folders,
+    last_backup_in,
+    note_folder,
+    record_backup,
+)
 from ..cluster.backup.erasure_files import write_records
 from ..cluster.backup.erasure_folders import RecordFolder
 from ..cluster.backup.held_up import require_groups, require_no_loss, unless_held_up
@@ -25,7 +32,7 @@ from ..cluster.backup.redacted_uri import RedactedUri
 from ..cluster.backup.survivors import with_survivors_hint
 from ..cluster.backup.take import BackupProgress, BackupReport, backup_name, take_backup
 from ..cluster.backup.target import Target
-from ..cluster.backup.writer import claim_folder, is_claimed_by_another
+from ..cluster.backup.writer import claim_folder, is_claimed_by_another, require_folder
 from ..cluster.carriers.reserved_places import use_reserved_places
 from ..cluster.connection.cluster_store import ClusterStore
 from ..cluster.errors import Corrupt, InvalidRequest, Rejected, TimeTierError, Unavailable
@@ -57,13 +64,13 @@ async def run_backup(
     """Back up a cluster, prune, and report it. Return None if a scheduled `run` has found nothing to back up.
 
     `uri`: None for the configured one, which also brings its `keep` and `mb_per_s`. `name`: None for the current time.
-    `take_over`: see `claim_folder`. If another copy of the cluster has claimed the folder, a scheduled backup fails,
-    and a manual backup prunes nothing. `start_anew`: accept a folder that has lost its earlier backups.
+    `take_over`: see `claim_folder`; `take_over.py` comes first. If another copy of the cluster has claimed the folder,
+    a scheduled backup fails, and a manual backup prunes nothing. `start_anew`: accept a folder that lost its backups.
     `note`: gets what the operator should know of its tasks.
     """
     config, topology = store.config.backup, store.view.routing.topology
     if uri is None:
-        uri, keep, mb_per_s = _configured_uri(store), keep or config.keep, mb_per_s or config.mb_per_s
+        uri, keep, mb_per_s = configured_uri(store), keep or config.keep, mb_per_s or config.mb_per_s
     name = name or backup_name(time.time_ns() // 1_000)
     namespace = topology.namespace if store.is_in_ray else None
     async with BackupReports(namespace, name, RedactedUri(uri).shown, run) as reports:
@@ -72,7 +79,8 @@ async def run_backup(
         if run and await _is_new(store, target):
             reports.skip(EMPTY)
             return None
-        loss = "" if start_anew else await _check_folder(store, target)
+        await require_folder(store.view, store.carrier, target)
+        loss = "" if start_anew else await _check_folder(store, target, takes_over=take_over)
         warnings = [loss] if loss else []
         try:
             await claim_folder(store.view, store.carrier, target, take_over=take_over)
@@ -83,13 +91,14 @@ async def run_backup(
             warnings.append(f"nothing is pruned: {error.message}")
         else:  # first, for an erasure while this backup is taken
             await drive(note_folder(store.view, target), store.carrier)
-            await RecordFolder.of(lambda: target).update(store.view, store.carrier)
+            await RecordFolder.of(lambda: target).update(store.view, store.carrier, anew=take_over)
 
         def report_progress(now: BackupProgress) -> None:
             reports.progress(now)
             progress(now)
 
-        settings = BackupSettings(copy_cold=copy_cold, bytes_per_s=(mb_per_s or 0) * _MB, check_kept=config.check_kept)
+        folders = tuple(await drive(known_folders(store.view), store.carrier))
+        settings = BackupSettings(copy_cold, (mb_per_s or 0) * _MB, check_kept=config.check_kept, folders=folders)
         notes: list[str] = []
 
         def note_of_tasks(text: str) -> None:
@@ -137,10 +146,12 @@ async def back_up_survivors(
     progress: Callable[[BackupProgress], None] = lambda _: None,
 ) -> BackupReport:
     """Back up what is left of a cluster. That prunes nothing, and the Router does not count it as its last backup."""
-    target = await asyncio.to_thread(Target.of, _configured_uri(store) if uri is None else uri)
+    target = await asyncio.to_thread(Target.of, configured_uri(store) if uri is None else uri)
     settings = BackupSettings(bytes_per_s=(mb_per_s or 0) * _MB, from_survivors=True)
     name = name or backup_name(time.time_ns() // 1_000)
     earlier = await asyncio.to_thread(complete_backups, target, leave_out_damaged=True)
+    with suppress(Unavailable):  # what the cluster is may be lost with the group
+        await require_folder(store.view, store.carrier, target)
     warnings = await _save_erasures(store, target)
     report = await take_backup(store.view, store.carrier, target, name, settings=settings, progress=progress)
     report.warnings += warnings
@@ -172,7 +183,7 @@ async def _require_whole(store: ClusterStore) -> None:
             raise outcome
 
 
-async def _check_folder(store: ClusterStore, target: Target) -> str:
+async def _check_folder(store: ClusterStore, target: Target, *, takes_over: bool) -> str:
     """Return a warning if the folder has lost its earlier backups. Raises Rejected if it is the configured one.
 
     Any other folder may belong to a script that moves each backup away.
@@ -189,6 +200,8 @@ async def _check_folder(store: ClusterStore, target: Target) -> str:
         with suppress(Unavailable):  # only the Router knows of the backups of an earlier release
             if last_at := (await store.router_call("status")).get("backup", {}).get("last_at"):
                 last = LastBackup("", int(last_at * 1e6))
+    if last is not None and takes_over:  # the other cluster may have pruned them
+        last = LastBackup("", last.began_us)
     loss = "" if last is None else await asyncio.to_thread(describe_loss, target, topology.cluster_id, last)
     if loss and await is_claimed_by_another(store.view, store.carrier, target):
         return ""  # that copy of the cluster has pruned them
@@ -197,7 +210,7 @@ async def _check_folder(store: ClusterStore, target: Target) -> str:
     return loss
 
 
-def _configured_uri(store: ClusterStore) -> str:
+def configured_uri(store: ClusterStore) -> str:
     if store.config.backup.uri is None:
         otherwise = ", or set backup.uri in the configuration" if store.is_in_ray else ", such as a folder"
         raise InvalidRequest(f"pass the URI of the backups{otherwise}")

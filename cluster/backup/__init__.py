@@ -26,7 +26,8 @@ Start with `format.py`, then `take.py` or `restore.py`.
 | `unlinked_files.py` | finds the items of cold files that a survivor does not know |
 | `current_blocks.py` | tells from cold files alone which of their rows are replaced |
 | `held_up.py` | ends an ordinary backup that waits for a lost timeline, or a group that is down |
-| `writer.py` | keeps a copy of a cluster from the original's backups |
+| `families.py` | which cluster has replaced which, and whose the folder is |
+| `writer.py`, `take_over.py` | keep all others from writing backups there, until they take over |
 | `destinations.py` | the folders that a cluster knows; notices one that has lost its backups |
 | `erasure_files.py`, `erasure_folders.py` | the records of erased owners in a folder, and how they get there |
 | `erased_names.py` | leaves the timelines of erased owners out of a backup |
@@ -34,7 +35,7 @@ Start with `format.py`, then `take.py` or `restore.py`.
 | `prune.py` | removes old backups, and the cold files that none needs |
 | `reader.py` | reads a backup and checks everything that it reads |
 | `choice.py`, `lineage.py` | which backup is meant in a folder of several clusters |
-| `erased_since.py` | keeps owners who were erased after a backup out of its restore |
+| `erased_since.py` | the erasures that a backup lacks, and its restore applies |
 | `check.py` | checks a backup without restoring it |
 | `link_rewriter.py` | rewrites links for a restored cluster, whose blocks may be in other files |
 | `restore.py`, `restore_calls.py` | restores a backup to an empty cluster |

@@ -1,7 +1,7 @@
 """Chooses the backup that is meant where none is named, and says whose it is. All functions block.
 
-The latest backup of a folder may be that of a failed attempt at a restore, or of a lost cluster that has come back. So
-among several clusters it is taken only if its cluster was restored from each of the others, and has replaced them.
+The latest backup of a folder may be that of an unrelated cluster, or of one that was replaced and went on. So among
+several clusters it is taken only if its cluster has replaced the others.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ from collections.abc import Sequence
 
 from ..errors import InvalidRequest
 from ..support.formatting import count, instant, size
-from .erasure_files import read_origins, record_files
+from .families import Families
 from .format import Manifest
 from .leases import cluster_tag
-from .lineage import by_cluster, has_data, has_ended, has_replaced, lacks_writes_of, origin_among
+from .lineage import continues, has_data, lacks_writes_of
 from .target import Target
 
 
@@ -22,14 +22,18 @@ def plain_choice(target: Target, complete: Sequence[Manifest], cluster_id: str) 
 
     `complete`: at least one, latest first. Clusters that have never had data count only if there is no other.
     """
-    clusters = by_cluster(complete)
+    families = Families(target, complete)
+    clusters = families.backups
     if len(clusters) > 1:
-        clusters = {its_id: backups for its_id, backups in clusters.items() if has_data(target, backups[0])} or clusters
-    if cluster_id in clusters:
-        return clusters[cluster_id][0]
-    last, *others = clusters.values()
-    if all(has_replaced(target, last, other) for other in others) and not (others and _may_be_drill(target, last)):
-        return last[0]
+        used = [tag for tag, its in clusters.items() if len(families.family(tag)) > 1 or has_data(target, its[0])]
+        clusters = {tag: clusters[tag] for tag in used} or clusters
+    if cluster_tag(cluster_id) in clusters:
+        return clusters[cluster_tag(cluster_id)][0]
+    last, *others = clusters
+    is_outsider = families.is_drill(last) or families.holder(last) in others
+    strangers = set(others) - families.family(last)
+    if not (others and is_outsider) and all(continues(target, clusters[last], clusters[tag]) for tag in strangers):
+        return clusters[last][0]
     listed = "; ".join(
         f"{_described(backups[0])}, with {size(backups[0].storage_bytes + backups[0].cold_bytes)}"
         for backups in clusters.values()
@@ -40,32 +44,18 @@ def plain_choice(target: Target, complete: Sequence[Manifest], cluster_id: str) 
     )
 
 
-def _may_be_drill(target: Target, backups: list[Manifest]) -> bool:
-    """Return whether a cluster that these backups descend from has shown that it goes on (`erasure_folders.py`)."""
-    files = record_files(target)
-    return any(
-        not has_ended(origin, file.written_us, backups)
-        for origin in read_origins(target, cluster_tag(backups[0].cluster_id))
-        for file in files.get(cluster_tag(origin.cluster_id), ())
-    )
-
-
 def describe_choice(target: Target, complete: Sequence[Manifest], chosen: Manifest) -> list[str]:
     """Return whose backup `plain_choice` has taken, and a line for each earlier one with writes that it lacks."""
+    families, own = Families(target, complete), cluster_tag(chosen.cluster_id)
+    restored_from = {cluster_tag(origin.cluster_id): origin.backup for origin in families.origins.get(own, ())}
     lines = [f"using {_described(chosen)}"]
-    for its_id, backups in by_cluster(complete).items():
-        if its_id == chosen.cluster_id:
-            backups = [other for other in backups if other.began_us < chosen.began_us and not other.is_from_survivors]
-            if backups and not chosen.is_from_survivors and lacks_writes_of(target, chosen, backups[0]):
-                lines.append(
-                    f"it lacks writes that the earlier backup {backups[0].name} has: one of them is of a copy of the "
-                    "data folders. To use that one, pass --name"
-                )
-        elif (origin := origin_among(target, chosen, backups)) is not None and origin is not backups[0]:
-            lines.append(
-                f"its cluster was restored from {origin.name}, and lacks writes that {backups[0].name} has: to use "
-                "that one, pass --name"
-            )
+    for tag in [] if chosen.is_from_survivors else sorted(families.family(own) & families.backups.keys()):
+        earlier = (one for one in families.backups[tag] if one.began_us < chosen.began_us and not one.is_from_survivors)
+        if (last := next(earlier, None)) is not None and (
+            restored_from[tag] != last.name if restored_from.get(tag) else lacks_writes_of(target, chosen, last)
+        ):
+            why = "one of them is of a copy of the data folders" if tag == own else "it descends from another backup"
+            lines.append(f"it lacks writes that the earlier backup {last.name} has: {why}. To use that, pass --name")
     return lines
 
 

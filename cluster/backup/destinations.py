@@ -3,8 +3,8 @@
 A share that is not mounted looks like a new folder, on the wrong disk. Only the cluster can know better, so it keeps
 its last backup in each folder, in one item of an internal timeline. Backups leave that out.
 
-A second item has the addresses of these folders, which get the records of erased owners (`erasure_folders.py`), and a
-third the clusters that this one was restored from.
+A second item has the addresses of these folders, which get the records of erased owners (`erasure_folders.py`). Two
+more have the cluster's `Role`.
 """
 
 from __future__ import annotations
@@ -12,24 +12,24 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import blake2b
-from typing import TypeVar
+from typing import Annotated, TypeVar
 
 import msgspec
 
 from ..catalog.erasure_records import folders_timeline
-from ..errors import Unavailable, VersionConflict
+from ..errors import VersionConflict
 from ..keys import item_key
 from ..messages import PUT
-from ..object_stores.access import UriAccess
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..support.formatting import instant
-from ..transport.single_calls import read_stored, write_one
+from ..timelines.erasures import ERASURE_IDS
+from ..transport.single_calls import read_stored, write_all, write_one
 from ..transport.write_requests import WriteRequest
 from .erasure_files import Origin
-from .format import MANIFEST
+from .families import Role
+from .format import MANIFEST, KnownFolder
 from .reader import complete_backups
-from .redacted_uri import RedactedUri
 from .target import Target
 
 T = TypeVar("T")
@@ -39,6 +39,7 @@ _MOST_ORIGINS = 64
 _KEY = item_key(0, b"folders")
 _ADDRESSES_KEY = item_key(0, b"addresses")
 _ORIGINS_KEY = item_key(0, b"origins")
+_CLAIM_KEY: Annotated[bytes, ERASURE_IDS] = item_key(0, b"claim")
 
 
 class LastBackup(msgspec.Struct, frozen=True):
@@ -46,23 +47,6 @@ class LastBackup(msgspec.Struct, frozen=True):
 
     name: str
     began_us: int
-
-
-class KnownFolder(msgspec.Struct, frozen=True):
-    """A folder's `uri` without credentials, and what the environment has added to it: see `UriAccess`."""
-
-    uri: str
-    server: str
-    needs_credentials: bool
-
-    def open(self) -> Target:
-        """Return the folder, without a request to another server or under an identity found by chance. Blocks."""
-        access = UriAccess.to(self.uri)
-        if access.server != self.server:
-            raise Unavailable("the environment names another server for it")
-        if self.needs_credentials and not access.settings:
-            raise Unavailable("the environment has no credentials for it")
-        return Target.of(self.uri)
 
 
 _Lasts = dict[bytes, LastBackup]
@@ -102,11 +86,7 @@ def known_folders(view: View) -> Script[list[KnownFolder]]:
 
 def note_folder(view: View, target: Target) -> Script[None]:
     """Add a folder to `known_folders`. Raises the store's errors."""
-    uri, digest = RedactedUri(target.uri).usable, _digest_of(target)
-    if "://" not in uri:
-        uri = target.path  # it is absolute
-    access = UriAccess.to(uri)
-    folder = KnownFolder(uri, access.server, bool(access.settings) or target.names_credentials)
+    folder, digest = KnownFolder.of(target), _digest_of(target)
 
     def with_it(folders: _Addresses) -> _Addresses:
         return {**dict([one for one in folders.items() if one[0] != digest][1 - MOST_FOLDERS :]), digest: folder}
@@ -114,15 +94,19 @@ def note_folder(view: View, target: Target) -> Script[None]:
     yield from _change(view, _ADDRESSES_KEY, _Addresses, with_it)
 
 
-def origins_of(view: View) -> Script[list[Origin]]:
-    """Return the clusters that this one descends from, the nearest first. Raises Unavailable."""
+def role_of(view: View) -> Script[Role]:
+    """Return what the cluster is. Raises Unavailable."""
     origins, _ = yield from _read(view, _ORIGINS_KEY, list[Origin])
-    return origins
+    claim, _ = yield from _read(view, _CLAIM_KEY, int)
+    return Role(origins, claim)
 
 
-def note_origins(view: View, origins: list[Origin]) -> Script[None]:
-    """Record `origins_of` a restored cluster, unless that is done. Raises the store's errors."""
-    yield from _change(view, _ORIGINS_KEY, list[Origin], lambda old: old or origins[:_MOST_ORIGINS])
+def write_role(view: View, role: Role, folder: Target | None = None) -> Script[None]:
+    """Record what the cluster is, and maybe the only folder that it knows. It reads nothing."""
+    items: dict[bytes, object] = {_ORIGINS_KEY: role.origins[:_MOST_ORIGINS], _CLAIM_KEY: role.claim}
+    items |= {} if folder is None else {_ADDRESSES_KEY: {_digest_of(folder): KnownFolder.of(folder)}}
+    values = list(map(msgspec.msgpack.encode, items.values()))
+    yield from write_all(view, [WriteRequest(folders_timeline(view), bytes((PUT,)) * len(items), list(items), values)])
 
 
 def describe_loss(target: Target, cluster_id: str, last: LastBackup) -> str:

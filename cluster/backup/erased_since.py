@@ -1,264 +1,200 @@
-"""Keeps a restore from bringing back owners who were erased after the backup.
+"""Finds the erasures that a restore applies: **all that its backup does not have, and no others.**
 
-`timetier erase` leaves a record (`catalog/erasure_records.py`), and each backup has all records of its cluster.
-So an erasure is later than a backup if the backup lacks its record, whatever was written since, and in whichever
-cluster. The record of an erasure in all tables counts for each table, also for one in which only the backup has the
-owner. That of an erasure in chosen tables counts for its own. The records come from the running cluster, and from the
-folder: its files of records (`erasure_files.py`), and its other backups.
+A backup has the ids of the erasures whose deletions it has (`timelines/erasures.py`). They are compared with those of
+its cluster's family (`families.py`), from the folder's files of records (`erasure_files.py`) and from the other
+backups. The restore of a table adds those of the running cluster.
 
-Those in the folder bind the backups of the cluster that has erased, and those of a cluster that it has *replaced*. A
-drill is restored from the same backups as a successor. But it writes none there, or the original shows that it goes
-on (`erasure_folders.py`).
-
-A survivor may have missed a deletion and have its record, or the other way round. There the versions tell.
+A survivor may have missed a deletion and have its id, and any cluster may lose records. There the versions tell.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import NamedTuple
 
-from ..catalog.erasure_records import erased_timeline, read_all_records
-from ..consumers.group_erasure import await_recalls, recall_work
-from ..errors import Corrupt, VersionConflict
+import msgspec
+
+from ..catalog.erasure_records import erased_timeline, put_records, read_all_records
+from ..errors import Corrupt
 from ..keys import owner_text, timeline_key
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..support.formatting import count, first_of
-from ..timelines.erasures import decode_record, digest_in, digest_of, record_id
-from ..transport.read_requests import ReadQueries
-from ..transport.reads_and_writes import read_pages
-from ..transport.single_calls import read_version, write_one
+from ..timelines.erasures import (
+    EVERY_TABLE,
+    ErasedOwner,
+    Erasures,
+    Records,
+    covers,
+    decode_record,
+    digest_of,
+    erasures_in,
+    lacking_in,
+    record_id,
+    rows_of_ids,
+    scopes_of,
+)
+from ..transport.single_calls import read_version, write_all
 from ..transport.write_requests import wipe_of
 from .contents import is_of_users
-from .erasure_files import Origin, Records, add_later, read_erased, read_origins, read_records, record_files
+from .erasure_files import add_later, read_erased, read_records
+from .families import Families
 from .format import Manifest, read_timelines
 from .leases import cluster_tag
-from .lineage import by_cluster, has_ended, has_replaced
+from .lineage import continues
 from .reader import complete_backups
 from .target import Target
 
 _NAMED = 10
+_WEEK_US = 7 * 86_400_000_000  # after which release 0.9 obeys a cluster that was marked as a drill
 
 
 class SavedTimeline(NamedTuple):
-    """A timeline of a backup. `wiped`: the version up to which it was emptied.
-
-    `is_erased_in_all`: whether its owner has been erased in all tables since.
-    """
+    """A timeline of a backup. `wiped`: the version up to which it was emptied."""
 
     table: str
     owner: bytes
-    version: int
     wiped: int
-    is_erased_in_all: bool = False
 
 
-class ErasedSince:
-    """The owners whose items in a backup have been erased. Creating it blocks, and raises Corrupt, Unavailable.
+class FolderErasures:
+    """The erasures of the clusters in a folder. All methods block. `warnings`: of records that can't be read."""
 
-    `cluster_id`: of a cluster that runs. `warnings`: of records that can't be read, or may be those of a drill.
-    """
-
-    def __init__(self, target: Target, manifest: Manifest, cluster_id: str = "") -> None:
+    def __init__(self, target: Target) -> None:
+        self.families = Families(target, complete_backups(target, leave_out_damaged=True), _WEEK_US)
         self.warnings: list[str] = []
         self._target = target
-        self._manifest = manifest
-        self._known = dict(read_erased(target, manifest))
-        self._erased: set[bytes] = set()  # see `_scope`
-        self._missed: dict[tuple[str, bytes], bool] = {}  # by table and owner, whether in all tables
-        self._version = 0  # of the cluster's records, as last read
-        self._files = record_files(target)
-        clusters = by_cluster(complete_backups(target, leave_out_damaged=True))
-        self._backups = {cluster_tag(its_id): backups for its_id, backups in clusters.items()}
-        self._tag = cluster_tag(manifest.cluster_id)
-        own = self._records_of(self._tag)
-        if manifest.is_from_survivors:
-            add_later(own, self._known.items())
-            self._missed = dict(self._missed_by_survivors(own))
-        else:
-            self._erased = self._lacking(own) and self._lacking(self._without_applied(own))
-        self._add_successors(cluster_tag(cluster_id))
 
-    def has(self, table: str, owner: bytes) -> bool:
-        """Return whether the backup's items of a timeline have been erased."""
-        return (table, owner) in self._missed or _covers(self._erased, table, owner)
-
-    def ask_cluster(self, view: View) -> Script[None]:
-        """Add the records of a running cluster, if they have changed since the last call. Raises Unavailable."""
-        version = yield from read_version(view, erased_timeline(view), view.settings.timeout_s)
-        if version != self._version:
-            records = yield from read_all_records(view)
-            self._erased.update(self._scope(*record) for record in records.items() - self._known.items())
-            self._version = version
-
-    def timelines(self) -> list[SavedTimeline]:
-        """Return the backup's timelines of these owners. Blocks."""
-        if not (self._erased or self._missed):
-            return []
-        return [
-            one._replace(
-                is_erased_in_all=digest_of(one.owner) in self._erased or self._missed.get((one.table, one.owner), False)
-            )
-            for one in self._saved()
-            if self.has(one.table, one.owner)
-        ]
-
-    def _scope(self, name: bytes, value: bytes) -> bytes:
-        """Return what a record that the backup lacks has erased: an owner's digest, or one timeline's `record_id`."""
-        record = decode_record(value)
-        known = decode_record(self._known[name]).last_of_all if name in self._known else 0
-        return digest_in(name) if record.is_of_all_tables or record.last_of_all > known else name
-
-    def _records_of(self, tag: str) -> Records:
-        """Return a cluster's records in the folder. The latest backup that can be read has those of the others."""
-        records, damage = read_records(self._target, tag) if tag in self._files else ({}, [])
+    def records_of(self, tag: str) -> Records:
+        """Return a cluster's records. The latest backup that can be read has those of the earlier ones."""
+        records, damage = read_records(self._target, tag) if tag in self.families.files else ({}, [])
         self.warnings += [f"owners erased since the backup may be back: {problem}" for problem in damage]
-        for other in self._backups.get(tag, ()):
-            if other.name == self._manifest.name:
-                if self._manifest.is_from_survivors:
-                    continue
-                break
+        for backup in self.families.backups.get(tag, ()):
             try:
-                add_later(records, read_erased(self._target, other))
+                add_later(records, read_erased(self._target, backup))
             except Corrupt as error:
-                self.warnings.append(f"owners erased before backup {other.name} may be back: {error.message}")
+                self.warnings.append(f"owners erased before backup {backup.name} may be back: {error.message}")
             else:
-                if other.saved_groups.erased and not other.is_from_survivors:
+                if backup.saved_groups.erased and not backup.is_from_survivors:
                     break
         return records
 
-    def _lacking(self, records: Records) -> set[bytes]:
-        """Return the `_scope` of each record that is later than the backup's."""
-        return {
-            self._scope(name, value)
-            for name, value in records.items()
-            if name not in self._known or decode_record(value).version > decode_record(self._known[name]).version
+    def of_all(self, tags: Iterable[str], *, with_ids_only: bool = False) -> Erasures:
+        found: Erasures = {}
+        for tag in sorted(tags):
+            found |= lacking_in(found, erasures_in(self.records_of(tag)))
+        return {one: version for one, version in found.items() if not (version and with_ids_only)}
+
+    def of_others(self, manifest: Manifest) -> Erasures:
+        """Return the erasures of other clusters that bind a backup.
+
+        A restore by release 0.9 has kept no trace of an erasure whose owner was not in the backup, and who may have
+        signed up since. So the records of that release don't reach across such a restore, to its descendants.
+        """
+        families, own = self.families, cluster_tag(manifest.cluster_id)
+        ancestors, backups = families.ancestors(own), families.backups.get(own, [manifest])
+        with_traces = len(list(takewhile(lambda origin: origin.backup, families.origins.get(own, ()))))
+        near = families.heirs(ancestors[: with_traces + 1]) | {
+            tag
+            for tag, its in families.backups.items()
+            if not families.origins[tag]  # it may have been restored before release 0.9
+            and (tag in families.files or any(one.saved_groups.erased for one in its))
+            and continues(self._target, its, backups)
         }
+        return self.of_all(families.heirs(ancestors) - near, with_ids_only=True) | self.of_all(near - {own})
 
-    def _add_successors(self, running: str) -> None:
-        """Add the records of the clusters that have replaced the backup's. Another's owners are other people."""
-        own_line = [running, *(cluster_tag(one.cluster_id) for one in read_origins(self._target, running))]
-        others = {*self._files, *self._backups} - {self._tag, running}
-        if self._tag in own_line:  # then any other line that comes from it is that of a drill
-            others &= set(own_line[: own_line.index(self._tag)])
-        doubtful: set[bytes] = set()
-        for tag in sorted(others):
-            origins, backups = read_origins(self._target, tag), self._backups.get(tag, [])
-            line = [cluster_tag(origin.cluster_id) for origin in origins]
-            if self._tag in line:
-                between = origins[: line.index(self._tag) + 1]
-                if tag in own_line or (backups and all(self._has_ended(origin, backups) for origin in between)):
-                    self._erased |= self._lacking(self._records_of(tag))
-                elif all(self._last_us(cluster_tag(origin.cluster_id)) < self._last_us(tag) for origin in between):
-                    doubtful |= self._lacking(self._records_of(tag))
-            elif not origins and self._seems_replaced_by(backups):
-                self._erased |= self._lacking(self._records_of(tag))
-        doubtful -= self._erased
-        saved = (one for one in self._saved() if _covers(doubtful, one.table, one.owner))
-        if doubtful and (owners := sorted({one.owner for one in saved if not self.has(one.table, one.owner)})):
+    def in_doubt(self, own: str) -> Erasures:
+        """Return the erasures of clusters that release 0.9 has restored, and that may have replaced this one."""
+        families = self.families
+        descendants = {tag for tag in families.origins if own in families.ancestors(tag)} - families.family(own)
+        return self.of_all(tag for tag in descendants if families.last_us(tag) > families.last_us(own))
+
+
+class ErasedSince:
+    """The erasures that a backup is `lacking`, and its `timelines` that they delete. Blocks; raises Corrupt."""
+
+    def __init__(self, target: Target, manifest: Manifest) -> None:
+        folder, tag = FolderErasures(target), cluster_tag(manifest.cluster_id)
+        self._manifest, self.families = manifest, folder.families
+        self._saved, self._own = dict(read_erased(target, manifest)), folder.records_of(tag)
+        add_later(self._own, self._saved.items())
+        known, others = erasures_in(self._saved, or_included=True), folder.of_others(manifest)
+        self._of_own = erasures_in(self._own, or_included=True)
+        self.lacking = lacking_in(known, erasures_in(self._own))
+        self.lacking |= lacking_in(known | self.lacking, others)
+        self._scopes, self._of_others = scopes_of(self.lacking), scopes_of(lacking_in(self._of_own, others))
+        doubted = scopes_of(lacking_in(known, folder.in_doubt(tag)))
+        self.timelines: set[tuple[str, bytes]] = set()
+        in_doubt: set[bytes] = set()
+        if self.lacking or doubted or (manifest.is_from_survivors and self._own):
+            for one in saved_timelines(target, manifest):
+                if self._is_erased(one):
+                    self.timelines.add((one.table, one.owner))
+                elif covers(doubted, one.table, one.owner):
+                    in_doubt.add(one.owner)
+        self.warnings = folder.warnings
+        if in_doubt:
             self.warnings.append(
-                "a cluster that was restored from these backups counts as a drill: it has written none there, or the "
-                "original went on. If it was no drill, run `timetier erase`, with the same tables as there, for its "
-                + describe_owners(owners)
+                "a cluster that release 0.9 has restored from these backups counts as a drill. If it was none, run "
+                f"`timetier erase`, with the same tables as there, for its {describe_owners(in_doubt)}"
             )
+        self._version = 0  # of the running cluster's records, as last read
 
-    def _seems_replaced_by(self, backups: list[Manifest]) -> bool:
-        """Go by the content of a cluster's backups: one that was restored before release 0.9 names no origins."""
-        has_records = any(one.saved_groups.erased or cluster_tag(one.cluster_id) in self._files for one in backups)
-        return has_records and has_replaced(self._target, backups, self._backups.get(self._tag, [self._manifest]))
+    def _is_erased(self, timeline: SavedTimeline) -> bool:
+        table, owner, wiped = timeline
+        value = self._own.get(name := record_id(table, owner))
+        is_in_doubt = self._manifest.is_from_survivors or value != self._saved.get(name)
+        if value is None or not is_in_doubt or covers(self._of_others, table, owner):
+            return covers(self._scopes, table, owner)
+        return wiped < decode_record(value).version - 1
 
-    def _has_ended(self, origin: Origin, backups: list[Manifest]) -> bool:
-        return has_ended(origin, self._last_us(cluster_tag(origin.cluster_id)), backups)
+    def has(self, table: str, owner: bytes, into: str) -> bool:
+        """Return whether the backup's items of a timeline must stay out of a table."""
+        return (
+            (table, owner) in self.timelines
+            or (into != table and (digest_of(owner), into) in self._scopes)
+            or any(covers(self._of_others, name, owner) for name in (table, into))
+        )
 
-    def _last_us(self, tag: str) -> int:
-        """Return when a cluster has last written to the folder."""
-        times_us = [backup.began_us for backup in self._backups.get(tag, ())]
-        return max([0, *times_us, *(file.written_us for file in self._files.get(tag, ()))])
+    def ask_cluster(self, view: View) -> Script[None]:
+        """Add the erasures of a running cluster, if they have changed since the last call. Raises Unavailable."""
+        version = yield from read_version(view, erased_timeline(view), view.settings.timeout_s)
+        if version != self._version:
+            self._of_others |= scopes_of(lacking_in(self._of_own, erasures_in((yield from read_all_records(view)))))
+            self._version = version
 
-    def _without_applied(self, records: Records) -> Records:
-        """Leave out the erasures that the backup's timelines have had. Its cluster may have lost their records."""
-        left = dict(records)
-        for timeline in self._saved():
-            name = record_id(timeline.table, timeline.owner) if timeline.wiped else b""
-            if name in left and timeline.wiped >= decode_record(left[name]).version - 1:
-                del left[name]
-        return left
+    def apply(self, view: View, *, deletes: bool) -> Script[None]:
+        """Give the erasures to a restored cluster that does not serve yet. It can be repeated.
 
-    def _missed_by_survivors(self, records: Records) -> Iterator[tuple[tuple[str, bytes], bool]]:
-        for timeline in self._saved() if records else ():
-            record = records.get(record_id(timeline.table, timeline.owner))
-            if record is not None and timeline.wiped < decode_record(record).version - 1:
-                yield (timeline.table, timeline.owner), decode_record(record).is_of_all_tables
-
-    def _saved(self) -> Iterator[SavedTimeline]:
-        for part in self._manifest.parts:
-            timelines = read_timelines(self._target.read(part.timelines), part.timelines.name)
-            for row in timelines.select(["table", "owner", "version", "wiped", "before"]).to_pylist():
-                if not row.pop("before") and is_of_users(row["table"]):
-                    yield SavedTimeline(**row)
-
-
-def _covers(scopes: set[bytes], table: str, owner: bytes) -> bool:
-    return bool(scopes) and (digest_of(owner) in scopes or record_id(table, owner) in scopes)
-
-
-@dataclass(slots=True)
-class ErasedAgain:
-    """The owners whose timelines are `empty` now, and those that were left alone as `written` since the restore.
-
-    `deletions`: how many timelines this run has deleted. `tables`: of the owners that were erased in chosen tables.
-    """
-
-    empty: list[bytes] = field(default_factory=list)
-    written: list[bytes] = field(default_factory=list)
-    deletions: int = 0
-    tables: dict[bytes, list[str]] = field(default_factory=dict)
-
-    def describe(self) -> list[str]:
-        """Return what to tell the operator."""
-        lines = []
-        if self.empty:
-            lines.append(
-                f"erased again {describe_owners(self.empty)}. Files keep their items until `timetier sink --purge`, or "
-                "for erase_within"
-            )
-        if self.written:
-            names = ", ".join(
-                " --table ".join([owner_text(owner), *self.tables.get(owner, ())]) for owner in self.written
-            )
-            lines.append(f"erased since the backup, but written to since the restore: run `timetier erase` for {names}")
-        return lines
+        The cluster gets their ids even if it `deletes` nothing: the operator has overruled them for good.
+        """
+        names, buckets = sorted(self.timelines) if deletes else [], self._manifest.buckets
+        wipes = [wipe_of(timeline_key(table.encode(), owner, buckets), -1) for table, owner in names]
+        records: Records = {}
+        for (table, owner), version in zip(names, (yield from write_all(view, wipes)), strict=True):
+            groups = [group.name for group in self._manifest.saved_groups.groups if group.table == table]
+            of_all = None if (digest_of(owner), EVERY_TABLE) in self._scopes else 0
+            records[record_id(table, owner)] = msgspec.msgpack.encode(ErasedOwner(version, groups, of_all, True))
+        replaced = erasures_in({name: self._saved[name] for name in records.keys() & self._saved.keys()})
+        yield from put_records(view, rows_of_ids(replaced | self.lacking) | records)
 
 
-def erase_again(view: View, timelines: Iterable[SavedTimeline]) -> Script[ErasedAgain]:
-    """Delete these timelines in a restored cluster, as `timetier erase` does. It can be repeated."""
-    by_owner: dict[bytes, list[SavedTimeline]] = {}
-    for timeline in timelines:
-        by_owner.setdefault(timeline.owner, []).append(timeline)
-    result, timeout_s = ErasedAgain(), view.settings.timeout_s
-    for owner, its_timelines in by_owner.items():
-        versions = {}
-        for saved in its_timelines:
-            key = timeline_key(saved.table.encode(), owner, view.routing.topology.buckets)
-            with suppress(VersionConflict):
-                yield from write_one(view, wipe_of(key, saved.version), timeout_s)
-                result.deletions += 1
-            pages = yield from read_pages(view, ReadQueries([key], [b""], [1]), timeout_s, own=True)
-            if pages.errors:
-                raise pages.errors[0]
-            if not (pages.items[0] or pages.more[0]):
-                versions[saved.table] = pages.versions[0]
-        if not (of_all := any(saved.is_erased_in_all for saved in its_timelines)):
-            result.tables[owner] = sorted(saved.table for saved in its_timelines)
-        yield from await_recalls(view, (yield from recall_work(view, owner, versions, of_all_tables=of_all)))
-        (result.empty if len(versions) == len(its_timelines) else result.written).append(owner)
-    return result
+def saved_timelines(target: Target, manifest: Manifest) -> Iterator[SavedTimeline]:
+    """Yield the timelines of applications in a backup. Blocks."""
+    for part in manifest.parts:
+        timelines = read_timelines(target.read(part.timelines), part.timelines.name)
+        for row in timelines.select(["table", "owner", "wiped", "before"]).to_pylist():
+            if not row.pop("before") and is_of_users(row["table"]):
+                yield SavedTimeline(**row)
 
 
-def describe_owners(owners: Sequence[bytes]) -> str:
+def name_owners(owners: Iterable[bytes]) -> str:
+    """Name the first of some owners."""
+    ordered: Sequence[bytes] = sorted(owners)
+    return first_of([owner_text(owner) for owner in ordered[:_NAMED]], len(ordered))
+
+
+def describe_owners(owners: set[bytes]) -> str:
     """Count some erased owners, and name the first."""
-    names = first_of([owner_text(owner) for owner in owners[:_NAMED]], len(owners))
-    return f"{count(len(owners), 'owner')} erased since the backup: {names}"
+    return f"{count(len(owners), 'owner')} erased since the backup: {name_owners(owners)}"

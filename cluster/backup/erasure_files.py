@@ -2,43 +2,47 @@
 
     URI/_erased/CLUSTER.TIME.VERSION.KIND.CRC.arrow    records, as in a backup (`catalog/erasure_records.py`)
     URI/_erased/CLUSTER.origins.json                   the clusters that this one was restored from
+    URI/_erased/CLUSTER.claim.NUMBER                   empty; see `families.py`
 
 CLUSTER is a `cluster_tag`. A cluster's files together have all its records, up to the VERSION of their timeline that
 the latest names. A file is never changed, so no right to delete is needed. Now and then one of the KIND `all` takes the
-place of the others. A file may have no records: it also shows that its cluster was running at that TIME.
+place of the others.
 """
 
 from __future__ import annotations
 
 import re
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import google_crc32c
 import msgspec
 
 from ..errors import Corrupt, Unavailable
-from ..timelines.erasures import decode_record
+from ..timelines.erasures import ERASURE_IDS, Records, decode_record
 from .format import GroupRow, Manifest, decode_group_rows, encode_group_rows
 from .leases import cluster_tag
 from .target import BackupFile, ListedFile, Target
 
 ERASED_FOLDER = "_erased"  # no backup can have this name
 MOST_FILES = 100
-_SIGN_OF_LIFE_US = 86_400_000_000  # well within `lineage.SILENT_S`
-_ORIGINS = ".origins.json"
+REPLACEMENT, DRILL = "replacement", "drill"
+_CLAIM = re.compile(r"([0-9a-f]+)\.claim\.([0-9]+)")
 _FILE = re.compile(r"([0-9a-f]+)\.([0-9]+)\.([0-9]+)\.(all|new)\.([0-9a-f]{8})\.arrow")
-
-Records = dict[bytes, bytes]  # by `record_id`
 
 
 class Origin(msgspec.Struct, frozen=True):
-    """A cluster that another one descends from, and when its backup was restored."""
+    """A cluster that another one descends from, when which `backup` was restored, and in which `role`.
+
+    Release 0.9 has left the last two empty.
+    """
 
     cluster_id: str
     restored_us: int
+    role: Annotated[str, ERASURE_IDS] = ""
+    backup: Annotated[str, ERASURE_IDS] = ""
 
 
 class RecordFile(NamedTuple):
@@ -131,37 +135,28 @@ def read_origins(target: Target, tag: str) -> list[Origin]:
         return []
 
 
-def write_origins(target: Target, cluster_id: str, origins: list[Origin]) -> None:
-    """Leave a cluster's origins, unless they are there. Raises Unavailable."""
-    tag = cluster_tag(cluster_id)
-    if origins and read_origins(target, tag) != origins:
+def read_claims(target: Target) -> dict[str, int]:
+    """Return the highest claim of each cluster that has one. Raises Unavailable."""
+    found = filter(None, map(_CLAIM.fullmatch, target.entries(ERASED_FOLDER)[1]))
+    return dict(sorted((match[1], int(match[2])) for match in found))
+
+
+def write_role_files(target: Target, tag: str, origins: Sequence[Origin], claim: int) -> None:
+    """Leave a cluster's origins and its claim, unless they are there. Raises Unavailable."""
+    if origins and read_origins(target, tag) != list(origins):
         target.write(_origins_file(tag), [msgspec.json.encode(origins)], is_shared=True)
+    if claim and target.size(file := f"{ERASED_FOLDER}/{tag}.claim.{claim}") is None:
+        target.write(file, [], is_shared=True)
 
 
-def seems_replaced(target: Target, cluster_id: str) -> bool:
-    """Return whether a cluster must show that it still runs, since one that descends from it writes to this folder.
+def unneeded_files(files: Mapping[str, ListedFile], needed: Collection[str], before_s: float) -> list[str]:
+    """Return the files of the clusters whose tags are not `needed`, and that have added none since that time.
 
-    Raises Unavailable.
+    A cluster that still runs writes them again.
     """
-    others = [name.partition(".")[0] for name in target.entries(ERASED_FOLDER)[1] if name.endswith(_ORIGINS)]
-    restores_us = [
-        one.restored_us for tag in others for one in read_origins(target, tag) if one.cluster_id == cluster_id
-    ]
-    if not restores_us:
-        return False
-    last_us = max((file.written_us for file in record_files(target).get(cluster_tag(cluster_id), ())), default=0)
-    return last_us < max(*restores_us, time.time_ns() // 1_000 - _SIGN_OF_LIFE_US)
-
-
-def unneeded_files(files: Mapping[str, ListedFile], with_backups: Collection[str], before_s: float) -> list[str]:
-    """Return the files of the clusters that have no backup here, and have added none since that time.
-
-    They bind nothing. A cluster that still runs writes them again.
-    """
-    needed = {cluster_tag(cluster_id) for cluster_id in with_backups}
-    needed |= {name.partition(".")[0] for name, listed in files.items() if listed.written_s >= before_s}
-    return [name for name in files if name.partition(".")[0] not in needed]
+    kept = {*needed, *(name.partition(".")[0] for name, listed in files.items() if listed.written_s >= before_s)}
+    return [name for name in files if name.partition(".")[0] not in kept]
 
 
 def _origins_file(tag: str) -> str:
-    return f"{ERASED_FOLDER}/{tag}{_ORIGINS}"
+    return f"{ERASED_FOLDER}/{tag}.origins.json"

@@ -4,8 +4,7 @@ A folder itself tells how far it has come. So anybody may do this at any time, a
 erasure and until all have them (`router/erasure_keeper.py`), each backup, and `timetier erase`, which may reach folders
 that the Router can't.
 
-A drill with production's configuration writes its backups to production's folder, just as a successor would. Only
-production can tell the two apart: when it finds a descendant in a folder, it writes a file there, even without news.
+The cluster's origins and its claim go the same way (`families.py`).
 """
 
 from __future__ import annotations
@@ -13,8 +12,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import threading
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, TypeVar
@@ -29,25 +27,16 @@ from ..scripting.drive import drive
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..support import formatting
+from ..timelines.erasures import Records
 from ..transport.single_calls import read_stored, read_version
-from .destinations import KnownFolder, known_folders, last_backup_in, note_folder, note_origins, origins_of
-from .erasure_files import (
-    Origin,
-    RecordFile,
-    Records,
-    read_origins,
-    record_files,
-    seems_replaced,
-    version_in,
-    write_origins,
-    write_records,
-)
-from .format import Manifest
+from .destinations import known_folders, last_backup_in, note_folder, role_of
+from .erasure_files import DRILL, RecordFile, record_files, version_in, write_records, write_role_files
+from .families import Role
+from .format import KnownFolder
 from .leases import cluster_tag
-from .reader import complete_backups
 from .redacted_uri import RedactedUri
 from .target import Target
-from .writer import ANOTHER_WRITES, own_token, writer_of
+from .writer import ANOTHER_WRITES, families_in, own_token, writer_of
 
 T = TypeVar("T")
 
@@ -71,26 +60,24 @@ class RecordFolder:
     def of(cls, target: Callable[[], Target]) -> RecordFolder:
         return cls(lambda: nullcontext(target()))
 
-    async def update(self, view: View, carrier: Carrier) -> bool:
-        """Write the records that the folder lacks, and the cluster's origins. Return whether the cluster has any.
+    async def update(self, view: View, carrier: Carrier, *, anew: bool = False) -> bool:
+        """Write the records that the folder lacks, or all `anew`. Return whether the cluster has anything there.
 
         Raises the store's errors.
         """
         cluster_id = view.routing.topology.cluster_id
         async with self._updating:
             version = await drive(read_version(view, erased_timeline(view), view.settings.timeout_s), carrier)
-            origins = [] if self._is_private else await drive(origins_of(view), carrier)
-            must_show_life = not self._is_private and await self.call(partial(seems_replaced, cluster_id=cluster_id))
-            if not (version or origins or must_show_life):
+            role = Role() if self._is_private else await drive(role_of(view), carrier)
+            if not (version or any(role)) or not (found := await self.call(partial(self._inspect, cluster_id, role))):
                 return False
-            files, writer = await self.call(partial(self._inspect, cluster_id, origins))
+            files, writer = found
             if writer and writer != await own_token(view, carrier):  # as in a drill on a copy of the data folders
                 raise Rejected(ANOTHER_WRITES)
-            if origins:
-                await self.call(lambda target: write_origins(target, cluster_id, origins))
-            if must_show_life or version != (files[-1].version if files else 0):
-                since = version_in(files, version)
-                records = {} if since == version else await drive(_records_since(view, since, version), carrier)
+            await self.call(lambda target: write_role_files(target, cluster_tag(cluster_id), *role))
+            if version != (files[-1].version if files and not anew else 0):
+                since = 0 if anew else version_in(files, version)
+                records = await drive(_records_since(view, since, version), carrier)
                 await self.call(lambda target: write_records(target, cluster_id, records, version, are_all=not since))
         return True
 
@@ -114,13 +101,16 @@ class RecordFolder:
         threading.Thread(target=run, name="erasure records", daemon=True).start()
         return await asyncio.wrap_future(call)
 
-    def _inspect(self, cluster_id: str, origins: list[Origin], target: Target) -> tuple[list[RecordFile], bytes]:
-        """Return the cluster's files, and the token of the copy of it that writes its backups there."""
-        files = record_files(target).get(cluster_tag(cluster_id), [])
+    def _inspect(self, cluster_id: str, role: Role, target: Target) -> tuple[list[RecordFile], bytes] | None:
+        """Return the cluster's files, and the token of the copy of it that writes there; None if a drill must not."""
+        files = record_files(target).get(tag := cluster_tag(cluster_id), [])
         writer = b"" if self._is_private else writer_of(target, cluster_id)
-        if not (self._is_private or writer or files):
-            related = {cluster_id, *(origin.cluster_id for origin in origins)}
-            if related.isdisjoint(one.cluster_id for one in complete_backups(target, leave_out_damaged=True)):
+        is_drill = any(origin.role == DRILL for origin in role.origins)
+        if is_drill or not (self._is_private or writer or files):
+            families = families_in(target).add(tag, role)
+            if is_drill and families.is_drill(tag):
+                return None
+            if not (writer or files) and families.heirs(families.ancestors(tag)).isdisjoint(families.backups):
                 raise _HasNoBackups("it has no backup of this cluster: is its disk mounted?")
         return files, writer
 
@@ -132,19 +122,16 @@ class RecordFolders:
         self._folders: dict[KnownFolder | str, RecordFolder] = {}
 
     async def update(
-        self, view: View, carrier: Carrier, configured: str | None, timeout_s: float, given: str | None = None
+        self, view: View, carrier: Carrier, timeout_s: float, *others: KnownFolder | str | None
     ) -> dict[str, str]:
         """Return by URI why some folders still lack records. Raises the store's errors.
 
-        `configured`, `given`: `backup.uri`, and one that the caller names. They may have credentials.
+        `others`: those that the cluster may not know yet, such as `backup.uri`. A URI may have credentials.
         """
         known = {folder.uri: folder for folder in await drive(known_folders(view), carrier)}
-        named = {RedactedUri(uri).usable: uri for uri in (configured, given) if uri is not None}
-        places: Mapping[str, KnownFolder | str] = {**known, **named}
+        places = by_uri([*known.values(), *others])
         self._folders = {
-            place: self._folders.get(place)
-            or RecordFolder.of(partial(Target.of, place) if isinstance(place, str) else place.open)
-            for place in places.values()
+            place: self._folders.get(place) or RecordFolder.of(partial(open_folder, place)) for place in places.values()
         }
 
         async def update(uri: str, folder: RecordFolder) -> str:
@@ -161,15 +148,18 @@ class RecordFolders:
         return {uri: reason for uri, reason in zip(places, reasons, strict=True) if reason}
 
 
-async def note_restore(view: View, carrier: Carrier, target: Target, manifest: Manifest) -> None:
-    """Let a restored cluster know its origins, and their folder. It can be repeated. Raises the store's errors."""
-    earlier = await asyncio.to_thread(read_origins, target, cluster_tag(manifest.cluster_id))
-    await drive(note_origins(view, [Origin(manifest.cluster_id, time.time_ns() // 1_000), *earlier]), carrier)
-    await drive(note_folder(view, target), carrier)
+def by_uri(places: Iterable[KnownFolder | str | None]) -> dict[str, KnownFolder | str]:
+    """Return some folders by their URIs without credentials; of equal ones the last."""
+    return {RedactedUri(one).usable if isinstance(one, str) else one.uri: one for one in places if one is not None}
+
+
+def open_folder(place: KnownFolder | str) -> Target:
+    """Blocks, and raises InvalidRequest, Unavailable."""
+    return Target.of(place) if isinstance(place, str) else place.open()
 
 
 async def _try_new(view: View, carrier: Carrier, folder: RecordFolder) -> None:
-    """Update a folder whose address the cluster has not noted, as before release 0.9, and note it if it has backups."""
+    """Update a folder whose address the cluster has not noted, and note it if it has backups of its family."""
     target = await folder.call(lambda opened: opened)
     try:
         if await folder.update(view, carrier):

@@ -15,25 +15,20 @@ from contextlib import suppress
 from hashlib import sha256
 
 from ..carriers.base import Carrier
-from ..catalog.erasure_records import erased_timeline
+from ..catalog.erasure_records import put_records
 from ..consumers.group_calls import Progress
 from ..consumers.groups import Group, announce_groups, list_groups
 from ..consumers.positions import POSITION, OtherGeneration
 from ..consumers.work_keys import RESTORED
 from ..errors import VersionConflict
-from ..keys import item_key
-from ..messages import PUT
 from ..scripting.drive import drive
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..timelines.erasures import digest_of
-from ..transport.single_calls import write_one
-from ..transport.write_requests import WriteRequest
-from .format import GroupRow, Manifest, SavedGroup, timelines_in
+from ..transport.single_calls import put_items
+from .format import Manifest, SavedGroup, timelines_in
 from .reader import read_group_rows
 from .target import Target
-
-_WRITE_ITEMS = 5_000
 
 
 async def hold_groups(
@@ -52,17 +47,17 @@ async def hold_groups(
         # A survivor may lack changes that were done, and their versions will be used again.
         limits = await asyncio.to_thread(_versions, target, manifest, saved) if manifest.is_from_survivors else None
         for file in saved.positions:
-            by_partition: dict[int, list[GroupRow]] = {}
+            by_partition: dict[int, list[tuple[bytes, bytes]]] = {}
             for row in await asyncio.to_thread(read_group_rows, target, file):
                 value = row.value if limits is None else min(row.value, limits.get(row.id, 0).to_bytes(8))
-                by_partition.setdefault(row.partition, []).append(row._replace(value=value))
-            for partition, rows in by_partition.items():
+                by_partition.setdefault(row.partition, []).append((row.id, value))
+            for partition, items in by_partition.items():
                 await check()
-                await drive(_put(view, group.positions.timelines[partition], POSITION, rows), carrier)
+                await drive(put_items(view, group.positions.timelines[partition], POSITION, items), carrier)
     for file in manifest.saved_groups.erased:
         rows = await asyncio.to_thread(read_group_rows, target, file)
         await check()
-        await drive(_put(view, erased_timeline(view), 0, rows), carrier)
+        await drive(put_records(view, {row.id: row.value for row in rows}), carrier)
 
 
 def release_groups(view: View, manifest: Manifest) -> Script[bool]:
@@ -157,14 +152,6 @@ def _release(group: Group, mark: str) -> Script[bool]:
             yield from group.write(found, state.version)
             yield from group.notify_workers()
             return True
-
-
-def _put(view: View, timeline: bytes, timestamp: int, rows: Sequence[GroupRow]) -> Script[None]:
-    for start in range(0, len(rows), _WRITE_ITEMS):
-        some = rows[start : start + _WRITE_ITEMS]
-        keys, values = [item_key(timestamp, row.id) for row in some], [row.value for row in some]
-        request = WriteRequest(timeline, bytes((PUT,)) * len(some), keys, values)
-        yield from write_one(view, request, view.settings.timeout_s)
 
 
 def _versions(target: Target, manifest: Manifest, group: SavedGroup) -> dict[bytes, int]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from ..scripting.shares import Site
 from ..sink.settings import SinkSettings
 from .cold_files import RateLimiter, rate_limiter
+from .format import KnownFolder
 from .leases import JobLease
 from .target import Target
 
@@ -19,6 +20,7 @@ class BackupSettings:
     `part_bytes`: approximate size of one part in memory. `calls`: time-outs and retries.
     `check_kept`: read the cold files of earlier backups before relying on them; else only their sizes are compared.
     `from_survivors`: take what is left of groups without a majority, and of cold files; see `survivors.py`.
+    `folders`: for the manifest.
     """
 
     copy_cold: bool = True
@@ -27,6 +29,7 @@ class BackupSettings:
     calls: SinkSettings = field(default_factory=lambda: SinkSettings(scan_bytes=4 << 20))
     check_kept: bool = True
     from_survivors: bool = False
+    folders: tuple[KnownFolder, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,8 +3,7 @@
 A backup loses its manifest first, and cold files go last: wherever this is killed, every backup that has a manifest is
 whole, and the next run removes the rest. `leases.py` keeps it apart from backups and restores.
 
-The backups of the clusters that it was restored from go too, so that erased values age out: once it has enough of its
-own, and they have written none for a week.
+The backups of the clusters that it has replaced go too, so that erased values age out: once it has enough later ones.
 """
 
 from __future__ import annotations
@@ -15,10 +14,10 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from ..errors import Corrupt, InvalidRequest, Unavailable
-from .erasure_files import ERASED_FOLDER, read_origins, unneeded_files
+from .erasure_files import ERASED_FOLDER, unneeded_files
+from .families import Families
 from .format import COLD_FOLDER, COPIED, MANIFEST, PART_NAME, Manifest
 from .leases import BACKUP, PRUNE, Lease, cluster_tag, is_lease, leases_in
-from .lineage import SILENT_S
 from .reader import read_cold_files, read_manifest, require_all
 from .target import ListedFile, Target
 
@@ -59,7 +58,7 @@ class _Pruning:
 
     def __init__(self, target: Target, cluster_id: str, lease: Lease) -> None:
         self.target = target
-        self.cluster_id = cluster_id
+        self.cluster_id, self.tag = cluster_id, cluster_tag(cluster_id)
         self.lease = lease
         self.report = PruneReport()
         now_s = time.time()
@@ -69,7 +68,6 @@ class _Pruning:
         self.folders: _Folders = listings[1]
         self.cold = self.folders.pop(COLD_FOLDER, {})
         self.erased = self.folders.pop(ERASED_FOLDER, {})
-        self.silent_s = now_s - SILENT_S
         live = [
             (name, seen.kind)
             for folders in listings
@@ -82,49 +80,37 @@ class _Pruning:
 
     def run(self, keep: int, spare: str) -> PruneReport:
         complete, failed = self._sort_folders()
-        own = [manifest for manifest in complete if manifest.cluster_id == self.cluster_id]
-        ended = self._ended_origins(complete, own, keep)
-        theirs = [manifest for manifest in complete if manifest.cluster_id in ended]
+        families = Families(self.target, complete)
+        own = families.backups.get(self.tag, [])
+        replaced = self._replaced(families, own, keep)
+        theirs = [manifest for manifest in complete if cluster_tag(manifest.cluster_id) in replaced]
         old = [one for one in self._surplus(own + theirs, keep) if one.name != spare and one.name not in self.in_use]
         freed: set[str] = set()
         for manifest in reversed(old):
             with suppress(Corrupt):
                 freed |= self._cold_names(manifest)
             self._remove_backup(manifest.name)
-        removable = {cluster_tag(cluster_id) for cluster_id in (self.cluster_id, *ended)}
         for name, takers in failed.items():
-            if takers <= removable:
+            if takers <= {self.tag, *replaced}:
                 self._remove_backup(name)
             elif MANIFEST in self.folders[name]:
                 self._hold_cold(name, f"{name}/{MANIFEST} is empty")
         remaining = [manifest for manifest in complete if manifest not in old]
         self._remove_cold(remaining, freed)
         if self.knows_needed:
-            unneeded = unneeded_files(self.erased, {manifest.cluster_id for manifest in remaining}, self.silent_s)
+            needed = families.heirs(tag for one in remaining for tag in families.ancestors(cluster_tag(one.cluster_id)))
+            unneeded = unneeded_files(self.erased, needed, self.old_s)
             self._remove_all(ERASED_FOLDER, {name: self.erased[name] for name in unneeded})
         return self.report
 
-    def _ended_origins(self, complete: list[Manifest], own: list[Manifest], keep: int) -> set[str]:
-        """Return the clusters whose backups are this one's to prune."""
-        origins = read_origins(self.target, cluster_tag(self.cluster_id)) if self.erased else []
-        taking = {
-            seen.cluster
-            for files in self.folders.values()
-            for seen in leases_in(files)
-            if seen.kind == BACKUP and seen.until_s > time.time()
-        }
-        ended = set()
-        for origin in origins:
-            last_us = max((one.ended_us for one in complete if one.cluster_id == origin.cluster_id), default=0)
-            if last_us / 1e6 > self.silent_s or cluster_tag(origin.cluster_id) in taking:
-                break  # it may still run, and then the backups before it are its own to prune
-            ended.add(origin.cluster_id)
-        tags = {cluster_tag(cluster_id) for cluster_id in ended}
-        has_any = any(seen.cluster in tags for files in self.folders.values() for seen in leases_in(files))
-        if not (has_any or any(manifest.cluster_id in ended for manifest in complete)):
-            return set()
-        whole = (one for one in own if not one.is_from_survivors and self._is_whole(one))
-        return ended if len(list(islice(whole, keep))) == keep else set()
+    def _replaced(self, families: Families, own: list[Manifest], keep: int) -> set[str]:
+        """Return the other clusters whose backups are this one's to prune. Raises Unavailable if it was replaced."""
+        if why := families.refusal(self.tag):
+            raise Unavailable(why)
+        others = families.family(self.tag) - {self.tag} if families.claim_of(self.tag) else set()
+        last_us = max((backup.began_us for tag in others for backup in families.backups.get(tag, ())), default=0)
+        later = (one for one in own if one.began_us > last_us and not one.is_from_survivors and self._is_whole(one))
+        return others if others and len(list(islice(later, keep))) == keep else set()
 
     def _sort_folders(self) -> tuple[list[Manifest], dict[str, set[str]]]:
         """Return the complete backups, latest first, and the failed ones with the tags of those who took them."""

@@ -6,13 +6,24 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from ..carriers.base import CallError, Carrier
+from ..carriers.base import CallError, Carrier, Then
 from ..config import defaults
 from ..errors import InvalidRequest, ProtocolError, TimeTierError, Unavailable
-from ..messages import AskRestore, AskRestored, BeginRestore, Message, Restore, RestoreFacts, raise_failure
+from ..messages import (
+    AskRestore,
+    AskRestored,
+    BeginRestore,
+    Message,
+    Restore,
+    RestoreFacts,
+    RestoreWrite,
+    Write,
+    raise_failure,
+)
 from ..scripting.view import View
 from ..sink.settings import SinkSettings
 from ..support.backoff import Backoff
+from .erasure_files import DRILL
 from .link_rewriter import FILE_BYTES
 
 _PAUSE_S = 0.1
@@ -29,6 +40,7 @@ class RestoreSettings:
     in one message. `max_wait_s`: how long a node may be unavailable. `request_id_entries`: the cluster's setting
     (`storage.request_id_entries`). `young_s`: a timeline keeps its request ids if it was written so shortly before the
     backup. `include_erased`: leave the owners who were erased since the backup as they are in it.
+    `role`: what the cluster is to be (`families.py`).
     """
 
     bytes_per_s: float = 0.0
@@ -40,6 +52,7 @@ class RestoreSettings:
     file_bytes: int = FILE_BYTES
     calls: SinkSettings = field(default_factory=lambda: SinkSettings(call_timeout_s=30.0))
     include_erased: bool = False
+    role: str = DRILL
 
 
 class RestoreEnded(InvalidRequest):
@@ -56,6 +69,18 @@ def require_under_way(view: View, restore: str) -> None:
     """Raise RestoreEnded unless `is_under_way`. Nodes refuse too, but as if they had yet to hear of it."""
     if not is_under_way(view, restore):
         raise RestoreEnded(f"the restore {restore} has ended")
+
+
+class WhileClosed:
+    """A carrier whose writes the cluster takes for as long as it is closed for this restore, and no longer."""
+
+    def __init__(self, carrier: Carrier, restore: str) -> None:
+        self._carrier, self._restore = carrier, restore
+        self.call, self.send, self.update, self.close = carrier.call, carrier.send, carrier.update, carrier.close
+
+    def begin(self, node: str, message: Message, timeout_s: float, then: Then) -> None:
+        sent = RestoreWrite(self._restore, message) if isinstance(message, Write) else message
+        self._carrier.begin(node, sent, timeout_s, then)
 
 
 class Replicas:

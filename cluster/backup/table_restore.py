@@ -178,7 +178,7 @@ async def restore_table(
     saved = [one for one in manifest.saved_groups.groups if one.table == choice.table and owner is None]
     groups = await asyncio.to_thread(TableGroups, view, target, manifest, saved, into)
     source = await asyncio.to_thread(ColdSource, target, manifest, elsewhere)
-    erased = await asyncio.to_thread(ErasedSince, target, manifest, view.routing.topology.cluster_id)
+    erased = await asyncio.to_thread(ErasedSince, target, manifest)
     report = TableRestoreReport(manifest.name, choice.table, into, warnings=erased.warnings)
     with closing(source), closing(TableItems(target, manifest, source, [table], owner)) as items:
         run = _TableRestore(view, carrier, choice, items, groups, erased, plan, versions, report, bytes_per_s)
@@ -272,7 +272,7 @@ class _TableRestore:
             one.version, has_items = pages.versions[at], bool(pages.items[at])
             is_deleted = one.owner in deleted or (one.version > 0 and not (has_items or pages.more[at]))
             has_backup = bool(one.chunk)
-            is_erased = any(self.erased.has(table, one.owner) for table in (choice.table, self.report.into))
+            is_erased = self.erased.has(choice.table, one.owner, report.into)
             if refused := self._refused(one, floors[one.key]):
                 if not is_erased or self._note_erased(one):
                     self.items_refused += refused

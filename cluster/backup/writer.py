@@ -1,4 +1,4 @@
-"""Which of the clusters with one id writes backups to a folder.
+"""Which cluster writes backups to a folder: the holder among its family (`families.py`), and no copy of it.
 
 A copy of a data folder has the cluster's id and `backup.uri`: its backups would become the latest, and its pruning
 would remove the original's. So a file beside the backups has the `folders_token` of the first one that wrote there.
@@ -14,14 +14,33 @@ from ..scripting.drive import drive
 from ..scripting.view import View
 from ..sink.ownership import folders_token
 from ..sink.settings import SinkSettings
+from .destinations import role_of
+from .erasure_files import write_role_files
+from .families import Families
 from .format import WRITER_PREFIX
 from .leases import cluster_tag
+from .reader import complete_backups
 from .target import Target
 
 ANOTHER_WRITES = (  # short enough for an alarm
     "another copy of this cluster writes its backups there, or the data folders were moved: set another "
     "backup.uri, or, if the other one is gone for good, run `timetier backup --take-over`"
 )
+
+
+def families_in(target: Target) -> Families:
+    """Blocks, and raises Unavailable."""
+    return Families(target, complete_backups(target, leave_out_damaged=True))
+
+
+async def require_folder(view: View, carrier: Carrier, target: Target) -> None:
+    """Raise Rejected if the cluster is a drill of the one whose backups are there, or was replaced. Or Unavailable."""
+    tag, role = cluster_tag(view.routing.topology.cluster_id), await drive(role_of(view), carrier)
+    families = (await asyncio.to_thread(families_in, target)).add(tag, role)
+    if why := families.refusal(tag):
+        raise Rejected(why)
+    if not role.claim:  # else the next erasure of an original that still runs would look like a mark
+        await asyncio.to_thread(write_role_files, target, tag, (), families.claim_of(tag))
 
 
 async def claim_folder(view: View, carrier: Carrier, target: Target, *, take_over: bool = False) -> None:

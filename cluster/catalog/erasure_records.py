@@ -3,7 +3,8 @@
 Consumers, `Table.changes` and restores consult the records (`consumers/erased_owners.py`, `consumers/erased_names.py`,
 `backup/erased_since.py`).
 
-A timeline has one record at most, which must stay: its name and version do too, and are listed to every new group.
+A timeline has one record at most, which must stay: its name and version do too, and are listed to every new group. The
+ids of erasures stay too, since nobody knows of all backups.
 
 All records are in one timeline, which backups read. Each has a copy in its owner's bucket, so that an owner's work
 needs no other storage group. A bucket's copies count once it is marked as having all (`consumers/erasure_copies.py`).
@@ -23,11 +24,11 @@ from ..messages import PUT
 from ..scripting.bucket_ownership import shared_timeout_s
 from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
-from ..timelines.erasures import ErasedOwner, decode_record, record_key
+from ..timelines.erasures import ErasedOwner, Records, decode_record, erasures_in, record_key, rows_of_ids
 from ..timelines.internal import Internal
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import read_items, read_pages
-from ..transport.single_calls import read_stored, read_version, write_one
+from ..transport.single_calls import put_items, read_stored, read_version, write_one
 from ..transport.spans import TimelineSpan, read_span
 from ..transport.write_requests import WriteRequest
 
@@ -58,6 +59,11 @@ def _copies_of(view: View, table: str, owner: bytes) -> bytes:
     return copies_timeline(view, bucket_of(timeline_key(table.encode(), owner, view.routing.topology.buckets)))
 
 
+def put_records(view: View, records: Records) -> Script[None]:
+    """Write rows as they are."""
+    return put_items(view, erased_timeline(view), 0, list(records.items()))
+
+
 def record_erasure(view: View, table: str, owner: bytes, erased: ErasedOwner) -> Script[None]:
     """Write the record, unless a later erasure has. The groups must have been listed after the deletion.
 
@@ -82,6 +88,8 @@ def _keep_later(
             reached = yield from read_version(view, owners_timeline, timeout_s)
             if stored.version <= reached:
                 return stored
+        if item is not None and erased.has_id and timeline == erased_timeline(view):  # it may stand for an id
+            yield from put_records(view, rows_of_ids(erasures_in({item.id: item.value})))
         if stored is not None and not erased.is_of_all_tables:
             erased = msgspec.structs.replace(erased, earlier_of_all=max(erased.last_of_all, stored.last_of_all))
         value = msgspec.msgpack.encode(erased)
@@ -129,9 +137,9 @@ def _read_records(view: View, table: str, owners: Sequence[bytes]) -> Script[dic
     return {owner: decode_record(item.value) for owner, item in zip(owners, items, strict=True) if item}
 
 
-def read_all_records(view: View) -> Script[dict[bytes, bytes]]:
-    """Return the encoded records by `record_id`. Those that are written meanwhile may be missing."""
-    records: dict[bytes, bytes] = {}
+def read_all_records(view: View) -> Script[Records]:
+    """Return all rows. Those that are written meanwhile may be missing."""
+    records: Records = {}
     before = b""
     while True:
         queries = ReadQueries([erased_timeline(view)], [before], [_PAGE_ITEMS])

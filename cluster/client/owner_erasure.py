@@ -10,12 +10,14 @@ from collections.abc import Awaitable, Callable, Collection, Container, Iterable
 from numbers import Integral
 from typing import Protocol
 
+from ..catalog.erasure_records import put_records
 from ..catalog.owner_tables import tables_of_owner
 from ..catalog.table_drop import require_table
 from ..consumers.group_erasure import await_recalls, recall_work
 from ..errors import Corrupt, InvalidRequest, OutcomeUnknown, Unavailable
 from ..keys import Identifier, owner_bytes, owner_text, table_bytes, timeline_key
 from ..scripting.drive import drive
+from ..timelines.erasures import EVERY_TABLE, ErasureId, digest_of, rows_of_ids
 from ..transport.spans import TimelineSpan
 from .arguments import wipe_request
 from .store_interface import TableStore
@@ -60,7 +62,7 @@ async def erase_owner(
     """See `TableStore.erase_owner`. `opened`: see `plan_erasure`."""
     found = await plan_erasure(store, owner, tables, opened=opened)
     try:
-        await delete_owner(store, owner, found, of_all_tables=tables is None)
+        await delete_owner(store, owner, found, tables)
     except (Unavailable, OutcomeUnknown) as error:
         message = f"the owner {owner_text(owner)} may be erased in part, so repeat the call: {error.message}"
         raise OutcomeUnknown(message, **error.fields) from None
@@ -106,18 +108,22 @@ async def delete_owner(
     store: TableStore,
     owner: bytes,
     tables: Iterable[str],
+    chosen: Collection[str] | None,
     on_wait: Callable[[float], object] = lambda _: None,
-    *,
-    of_all_tables: bool,
 ) -> dict[str, int]:
     """Delete the owner's timelines, also in tables that are no longer configured. Return their versions.
 
     It returns when no worker of a consumer group can hand out their items any more. `on_wait`: is told for how many
-    seconds at most it waits for that. `of_all_tables`: see `recall_work`.
+    seconds at most it waits for that. `chosen`: the tables of the erasure, None for all. It gets an id also where the
+    owner has no timeline, since a backup may have one.
     """
     versions = {name: await store.write_one(wipe_request(name.encode(), store.buckets, owner, None)) for name in tables}
-    recalling = recall_work(store.view, owner, versions, of_all_tables=of_all_tables)
-    if versions and (recalls := await drive(recalling, store.carrier)):
+    recalling = recall_work(store.view, owner, versions, of_all_tables=chosen is None)
+    recalls = await drive(recalling, store.carrier) if versions else []
+    mark = store.view.random.randbytes(8)
+    ids = {ErasureId(digest_of(owner), table, mark): 0 for table in chosen or [EVERY_TABLE]}
+    await drive(put_records(store.view, rows_of_ids(ids)), store.carrier)
+    if recalls:
         on_wait(max(end_s for recall in recalls for end_s in recall.ends_s.values()) - store.view.now())
         await drive(await_recalls(store.view, recalls), store.carrier)
     return versions

@@ -15,14 +15,13 @@ from itertools import groupby
 
 from ..catalog.erasure_records import HAS_ALL_KEY, copies_timeline, erased_timeline
 from ..catalog.timeline_listing import list_timelines
-from ..errors import TimeTierError, VersionConflict
+from ..errors import VersionConflict
 from ..keys import bucket_of, bucket_prefix, item_key, owner_in
 from ..messages import DELETE, PUT
 from ..scripting.effects import Script
 from ..scripting.view import View
-from ..timelines.erasures import record_key
-from ..transport.reads_and_writes import write
-from ..transport.single_calls import read_stored
+from ..timelines.erasures import OF_IDS, record_key
+from ..transport.single_calls import read_stored, write_all
 from ..transport.spans import TimelineSpan, read_span
 from ..transport.write_requests import WriteRequest
 
@@ -80,7 +79,7 @@ def _change_marks(view: View, kind: int, buckets: Sequence[int]) -> Script[None]
     pieces = [others[first : first + _PAGE] for first in range(0, len(others), _PAGE)]
     for piece in filter(None, [*pieces, buckets[-1:]]):
         requests = [WriteRequest(copies_timeline(view, one), bytes((kind,)), [HAS_ALL_KEY], [b""]) for one in piece]
-        yield from _write_all(view, requests)
+        yield from write_all(view, requests)
 
 
 def _tables_with_records(view: View) -> Script[list[bytes]]:
@@ -88,7 +87,7 @@ def _tables_with_records(view: View) -> Script[list[bytes]]:
     before = b""
     while True:
         page = yield from read_span(view, TimelineSpan(erased_timeline(view), b"", before), 1, view.settings.timeout_s)
-        if not page.items:
+        if not page.items or page.items[0].id.startswith(OF_IDS):
             return tables
         table, _, _ = page.items[0].id.partition(b"/")
         tables.append(table)
@@ -110,13 +109,7 @@ def _copy(view: View, table: str, timelines: list[bytes]) -> Script[None]:
             values = [item.value for item in items if item is not None]
             request = WriteRequest(copies, bytes((PUT,)) * len(its_keys), its_keys, values, version)
             try:
-                yield from _write_all(view, [request])
+                yield from write_all(view, [request])
                 break
             except VersionConflict:
                 continue
-
-
-def _write_all(view: View, requests: list[WriteRequest]) -> Script[None]:
-    for outcome in (yield from write(view, requests, view.settings.timeout_s)):
-        if isinstance(outcome, TimeTierError):
-            raise outcome

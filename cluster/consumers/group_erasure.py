@@ -16,7 +16,7 @@ from ..catalog.erasure_records import record_erasure
 from ..errors import VersionConflict
 from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
-from ..timelines.erasures import ErasedOwner
+from ..timelines.erasures import ERASURE_IDS, ErasedOwner
 from .former_leases import read_leases, remove_leases
 from .groups import Group, list_groups
 from .positions import OtherGeneration
@@ -48,9 +48,10 @@ def recall_work(
     `of_all_tables`: whether restores are to keep the owner out of the other tables too.
     """
     listed, recalls = (yield from list_groups(view)), []
+    has_id = ERASURE_IDS.is_open(view.routing.topology.cluster_version)
     for table, version in versions.items():
         names = [name for its_table, name in listed if its_table == table]
-        yield from record_erasure(view, table, owner, ErasedOwner(version, names, None if of_all_tables else 0))
+        yield from record_erasure(view, table, owner, ErasedOwner(version, names, None if of_all_tables else 0, has_id))
     for table, name in (yield from list_groups(view)):  # again: a new group may have read before the record was there
         if table in versions:
             group = Group(view, table, name)

@@ -19,13 +19,14 @@ SCALED_FORMAT = 2  # of a cluster without `cold_placements`: its cold groups are
 FIRST_FORMAT = 1  # of a cluster whose numbers of groups have never changed: earlier versions can serve it
 
 
-BEGINNING, COPYING = "beginning", "copying"
+BEGINNING, COPYING, ERASING = PHASES = "beginning", "copying", "erasing"
 
 
 class Restoring(msgspec.Struct, frozen=True):
     """A restore from a backup, in progress.
 
-    `restore`: its name. `phase`: `BEGINNING` until every storage replica was found empty, then `COPYING`.
+    `restore`: its name. `phase`: `BEGINNING` until every storage replica was found empty, `COPYING` until all
+    have the backup, then `ERASING`.
     """
 
     restore: str

@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
-import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from functools import cached_property
 from typing import TYPE_CHECKING
 
 from ..carriers.base import Carrier
-from ..catalog.erasure_records import OUTSIDE_S, THE_ROUTER, erased_timeline, folders_timeline
+from ..catalog.erasure_records import OUTSIDE_S, THE_ROUTER, erased_timeline
 from ..errors import TimeTierError, Unavailable
 from ..scripting.drive import drive
 from ..scripting.view import View
@@ -30,14 +28,13 @@ if TYPE_CHECKING:
     from ..backup.target import Target
 
 RETRY_S = 30.0
-LOOK_AGAIN_S = 300.0  # without an erasure too: another disk may have been mounted, or a drill may have begun
 _PATIENCE_S = 240.0  # while nobody waits
 
 logger = logging.getLogger(__name__)
 
 
 class ErasureKeeper:
-    """`connect`: yields what scripts need. The code of backups is loaded only once there is a record or a backup."""
+    """`connect`: yields what scripts need. The code of backups is loaded only once there is a record."""
 
     def __init__(
         self, state: RouterState, connect: Callable[[], AbstractAsyncContextManager[tuple[View, Carrier]]]
@@ -45,13 +42,13 @@ class ErasureKeeper:
         self._state = state
         self._connect = connect
         self._lacking: dict[str, str] = {}
-        self._spread = 0, -math.inf  # the version of the records that all folders had, and when
+        self._spread = 0  # the version of the records that all folders had
 
     async def spread(self, timeout_s: float = OUTSIDE_S) -> dict[str, str]:
         """Write the records that are missing anywhere. Return by place why some still are. Raises TimeTierError."""
         async with self._connect() as (view, carrier):
             lacking, own = await asyncio.gather(
-                self._of_backups.update(view, carrier, self._state.config.backup.uri, timeout_s),
+                self._of_backups.update(view, carrier, timeout_s, self._state.config.backup.uri),
                 self._update_own(view, carrier, timeout_s),
             )
         lacking |= own
@@ -70,17 +67,10 @@ class ErasureKeeper:
         with suppress(Unavailable):  # an outage has its own alarm
             async with self._connect() as (view, carrier):
                 version = await drive(read_version(view, erased_timeline(view), view.settings.timeout_s), carrier)
-            spread, spread_s = self._spread
-            if version != spread or self._lacking or time.monotonic() > spread_s + LOOK_AGAIN_S:
-                await (self.spread(_PATIENCE_S) if version else self._look_for_drills())
-                self._spread = version, time.monotonic()
+            if version != self._spread or self._lacking:
+                await self.spread(_PATIENCE_S)
+                self._spread = version
         return RETRY_S
-
-    async def _look_for_drills(self) -> None:
-        """Update the folders of a cluster without records. One that is away then lacks nothing to warn of."""
-        async with self._connect() as (view, carrier):
-            if await drive(read_version(view, folders_timeline(view), view.settings.timeout_s), carrier):
-                await self._of_backups.update(view, carrier, self._state.config.backup.uri, _PATIENCE_S)
 
     async def records(self) -> tuple[dict[bytes, bytes], list[str]]:
         """Return `read_records` of the Router's folder. It needs no storage node. Raises Unavailable."""

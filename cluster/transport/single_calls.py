@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from ..errors import TimeTierError
-from ..keys import MIN_TIMESTAMP, timestamp_floor
+from ..keys import MIN_TIMESTAMP, item_key, timestamp_floor
+from ..messages import PUT
 from ..scripting.effects import Script
 from ..scripting.view import View
 from .read_requests import ItemResults, ReadQueries
 from .reads_and_writes import read_items, read_pages, write
 from .write_requests import WriteRequest
+
+_AT_ONCE = 1_000
 
 
 def write_one(view: View, request: WriteRequest, timeout_s: float, *, any_time: bool = False) -> Script[int]:
@@ -17,6 +22,25 @@ def write_one(view: View, request: WriteRequest, timeout_s: float, *, any_time: 
     if isinstance(outcome, TimeTierError):
         raise outcome
     return outcome
+
+
+def write_all(view: View, requests: Sequence[WriteRequest]) -> Script[list[int]]:
+    """Apply any number of requests, and return their versions."""
+    versions = []
+    for start in range(0, len(requests), _AT_ONCE):
+        for outcome in (yield from write(view, requests[start : start + _AT_ONCE], view.settings.timeout_s)):
+            if isinstance(outcome, TimeTierError):
+                raise outcome
+            versions.append(outcome)
+    return versions
+
+
+def put_items(view: View, timeline: bytes, timestamp: int, items: Sequence[tuple[bytes, bytes]]) -> Script[None]:
+    """Put any number of items, each an id and a value."""
+    for start in range(0, len(items), _AT_ONCE):
+        ids, values = zip(*items[start : start + _AT_ONCE], strict=True)
+        request = WriteRequest(timeline, bytes((PUT,)) * len(ids), [item_key(timestamp, one) for one in ids], [*values])
+        yield from write_one(view, request, view.settings.timeout_s)
 
 
 def read_stored(view: View, timelines: list[bytes], keys: list[bytes], timeout_s: float) -> Script[ItemResults]:

@@ -20,7 +20,7 @@ import re
 import sys
 import time
 import warnings
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TextIO, TypeVar
@@ -38,6 +38,7 @@ from .named_store import NamedFolder, refuse_local_store, refuse_other_cluster
 if TYPE_CHECKING:
     from ...cluster.client.sync_store import Store
     from ...cluster.config.model import Config
+    from ...cluster.connection.cluster_store import ClusterStore
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
@@ -281,6 +282,17 @@ def run_async(work: Coroutine[Any, Any, T]) -> T:
     from ...cluster.support.interruption import interruptible
 
     return asyncio.run(interruptible(work))
+
+
+def with_store(namespace: str, work: Callable[[ClusterStore], Awaitable[T]]) -> T:
+    """Do some work on a connection of its own, and return its result."""
+    from ...actors.client.connection import connect_async
+
+    async def run() -> T:
+        async with await connect_async(namespace=namespace) as store:
+            return await work(store)
+
+    return run_async(run())
 
 
 def enter(data_dir: Path | None, address: str | None) -> None:

@@ -5,18 +5,21 @@ from __future__ import annotations
 import os
 import sys
 from dataclasses import asdict, dataclass, field
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from ...cluster.errors import InvalidRequest, TimeTierError
 from ...cluster.support import formatting
-from .common import ClusterOptions, absolute_uri, cluster_options, note, one_line, progress, run_async, show
+from .common import ClusterOptions, absolute_uri, cluster_options, note, one_line, progress, run_async, show, with_store
 from .sink import follow_sink
 
 if TYPE_CHECKING:
+    from ...cluster.backup.format import KnownFolder
     from ...cluster.backup.owner_search import OwnerSearch
     from ...cluster.config.model import Config
+    from ...cluster.connection.cluster_store import ClusterStore
 
 _MOST_LINES = 20  # of what could not be checked in one folder
 
@@ -27,7 +30,7 @@ class _Result:
 
     `items`: by each table in which the owner has or had a timeline, how many it had; None if that could not be told.
     `obstacles`: to the purge. `unchecked`: why the cluster may have further items. `searches`: of each folder of
-    backups. `backups_uri`, `backups`: the first of these, and what was found there. `backups_error`: of any.
+    backups. `backups_uri`, `backups`: the first of these, and what was found there. `backups_error`: of a named one.
     `kept_files`: by storage node, the damaged files that it keeps, and that may have the items.
     `unrecorded`: by folder of backups, why it has not got the record of the erasure yet.
     `tables`: those that were chosen, if any. `kept`: like `items`, for the others in which the owner has items.
@@ -52,7 +55,9 @@ class _Result:
 @click.option("--table", "chosen", metavar="NAME", multiple=True, help="Erase from this table only. Can be repeated.")
 @click.option("--all-tables", is_flag=True, help="Erase from all tables; the default unless OWNER is a number.")
 @click.option(
-    "--backups", metavar="URI", help="Folder of backups to search and to leave the record in, besides backup.uri."
+    "--backups",
+    metavar="URI",
+    help="Folder of backups to search and to leave the record in, besides the cluster's own.",
 )
 @click.option("--no-purge", is_flag=True, help="Leave the bytes to a later purge, or to erase_within.")
 @click.option("--yes", is_flag=True, help="Don't ask for confirmation.")
@@ -70,12 +75,13 @@ def erase(
 
     Deletes the timeline of OWNER in every table, leaves a record in each folder of backups that keeps it out of
     restores, purges as `timetier sink --purge` does, and names the backups that may still have the data. It first shows
-    what it has found, and asks. The exit status is 1 if no table ever had this owner, the purge fails, the owner was
-    written meanwhile, a node keeps a damaged file, or anything could not be checked. Repeating it is safe.
+    what it has found, and asks. The exit status is 1 if no table and no backup has this owner, the purge fails, the
+    owner was written meanwhile, a node keeps a damaged file, or backup.uri or --backups could not be checked. Repeating
+    it is safe.
 
     With --table, the owner's items in other tables stay, also in restores, and the command names those tables.
     """
-    from ...cluster.client.owner_erasure import checked_tables, is_numbered, needs_tables
+    from ...cluster.client.owner_erasure import checked_tables, delete_owner, is_numbered, needs_tables
 
     if chosen and all_tables:
         raise click.UsageError("pass --table or --all-tables, not both")
@@ -89,101 +95,105 @@ def erase(
     backups = None if backups is None else absolute_uri(backups)
     cluster.reach()
     name = os.fsencode(owner)
-    loss, kept_files = run_async(_find_damage(cluster.namespace))
+    run = partial(with_store, cluster.namespace)
+    loss, kept_files = run(_find_damage)
     if loss:
         note(f"timetier: no purge is possible: {one_line(loss)}")
-    result, config = run_async(_find(cluster.namespace, name, tables))
+    config, folders = run(partial(_find_folders, backups))
+    try:
+        result = run(partial(_find, name, tables))
+    except InvalidRequest:  # a table may be misspelt, or in backups only
+        in_backups = [table for table in tables or () if any(one.found for one in _search(name, [table], folders))]
+        result = run(partial(_find, name, tables, opened=in_backups))
     result.kept_files = kept_files
-    uris = [uri for uri in (backups, config.backup.uri) if uri is not None]
     if not result.items:
-        _search_backups(name, tables, uris, result)
-        which = "no table of the cluster" if tables is None else "none of these tables"
-        said = f"nothing was erased: {which} names the owner {owner!r}. Check the name"
-        raise InvalidRequest("; ".join([said, *_kept_lines(owner, result), *result.unchecked, *_backup_lines(result)]))
+        result.searches = _search(name, tables, folders)
+        if not any(one.found or one.unchecked for one in result.searches):
+            which = "no table" if tables is None else "none of these tables"
+            said = f"nothing was erased: {which} names the owner {owner!r}. Check the name"
+            raise InvalidRequest(
+                "; ".join([said, *_kept_lines(owner, result), *result.unchecked, *_backup_lines(result)])
+            )
     if not yes:
         staying = f" (its {_items_text(result.kept)} will stay)" if result.kept else ""
         note(f"{owner!r} has {_items_text(result.items)}{staying}")
         click.confirm("erase them for ever?", abort=True, err=True)
-    versions = run_async(_delete(cluster.namespace, name, list(result.items), of_all_tables=tables is None))
-    result.unrecorded = run_async(_leave_records(cluster.namespace, backups))
+    versions = run(lambda store: delete_owner(store, name, result.items, tables, _note_wait))
+    result.unrecorded = run(partial(_leave_records, backups))
     if loss and not no_purge:
         result.obstacles = [loss]
-    elif not no_purge:
+    elif result.items and not no_purge:
         _purge(cluster.namespace, result)
-    _search_backups(name, tables, uris, result)
+    result.searches = searches = _search(name, tables, folders) if result.items else result.searches
+    result.backups_uri, result.backups = (searches[0].uri, searches[0].found) if searches else (None, [])
+    # A folder that the cluster only remembers may be gone for good. It counts if the name may be misspelt.
+    is_known = result.items or any(one.found for one in searches)
+    needed = [one for one, place in zip(searches, folders, strict=True) if isinstance(place, str) or not is_known]
+    result.backups_error = "; ".join(f"{one.uri}: {one.unchecked[0]}" for one in needed if one.unchecked)
     result.unchecked = _look_again(cluster.namespace, name, tables, versions)
     show(asdict(result), _text(owner, result, config), as_json=cluster.as_json)
     return 1 if result.obstacles or result.backups_error or result.unchecked or result.kept_files else 0
 
 
-async def _find_damage(namespace: str) -> tuple[str, dict[str, list[str]]]:
+async def _find_damage(store: ClusterStore) -> tuple[str, dict[str, list[str]]]:
     """Return the loss that holds up a purge, or "", and `_Result.kept_files`."""
-    from ...actors.client.connection import connect_async
     from ...cluster.admin.kept_files import find_kept_files
     from ...cluster.admin.lasting_losses import lasting_loss
     from ...cluster.scripting.drive import drive
 
-    async with await connect_async(namespace=namespace) as store:
-        topology = store.view.routing.topology
-        return await drive(lasting_loss(topology), store.carrier), await drive(find_kept_files(topology), store.carrier)
+    topology = store.view.routing.topology
+    return await drive(lasting_loss(topology), store.carrier), await drive(find_kept_files(topology), store.carrier)
 
 
-async def _find(
-    namespace: str, owner: bytes, tables: list[str] | None, deleted: dict[str, int] | None = None
-) -> tuple[_Result, Config]:
-    """Count the owner's items. After the deletion, skip the timelines that are still at the versions in `deleted`."""
-    from ...actors.client.connection import connect_async
+async def _find_folders(given: str | None, store: ClusterStore) -> tuple[Config, list[KnownFolder | str]]:
+    """Return the configuration, and the folders of backups: first the named ones, by their URIs."""
+    from ...cluster.backup.destinations import known_folders
+    from ...cluster.backup.erasure_folders import by_uri
+    from ...cluster.scripting.drive import drive
+
+    named, known = by_uri([given, store.config.backup.uri]), await drive(known_folders(store.view), store.carrier)
+    return store.config, [*named.values(), *(folder for folder in known if folder.uri not in named)]
+
+
+async def _find(owner: bytes, tables: list[str] | None, store: ClusterStore, **options: Any) -> _Result:
+    """Count the owner's items. `options`: of `plan_erasure`."""
     from ...cluster.client.owner_erasure import plan_erasure
 
-    async with await connect_async(namespace=namespace) as store:
-        found = await plan_erasure(store, owner, tables, deleted)
-        result = _Result(dict(found), tables=tables, kept=found.kept)
-        outdated = (await store.router_call("status")).get("outdated_folders", {})
-        if nodes := sorted({node for some in outdated.values() for node in some}):
-            result.unchecked.append(
-                f"no purge reaches the outdated folders of {', '.join(nodes)}: see `timetier status`"
-            )
-        return result, store.config
+    found = await plan_erasure(store, owner, tables, **options)
+    result = _Result(dict(found), tables=tables, kept=found.kept)
+    outdated = (await store.router_call("status")).get("outdated_folders", {})
+    if nodes := sorted({node for some in outdated.values() for node in some}):
+        result.unchecked.append(f"no purge reaches the outdated folders of {', '.join(nodes)}: see `timetier status`")
+    return result
 
 
-async def _delete(namespace: str, owner: bytes, tables: list[str], *, of_all_tables: bool) -> dict[str, int]:
-    from ...actors.client.connection import connect_async
-    from ...cluster.client.owner_erasure import delete_owner
-
-    def on_wait(most_s: float) -> None:
-        most = formatting.seconds(most_s)
-        note(f"waiting for the workers of consumer groups to drop what they have read: at most {most}")
-
-    async with await connect_async(namespace=namespace) as store:
-        return await delete_owner(store, owner, tables, on_wait, of_all_tables=of_all_tables)
+def _note_wait(most_s: float) -> None:
+    most = formatting.seconds(most_s)
+    note(f"waiting for the workers of consumer groups to drop what they have read: at most {most}")
 
 
-async def _leave_records(namespace: str, given: str | None) -> dict[str, str]:
+async def _leave_records(given: str | None, store: ClusterStore) -> dict[str, str]:
     """Return `_Result.unrecorded`. This process may have drives and credentials that the Router lacks."""
-    from ...actors.client.connection import connect_async
-    from ...cluster.backup.erasure_folders import RecordFolders
-    from ...cluster.backup.redacted_uri import RedactedUri
+    from ...cluster.backup.erasure_folders import RecordFolders, by_uri
     from ...cluster.catalog.erasure_records import OUTSIDE_S, THE_ROUTER
     from ...cluster.client.owner_erasure import spread_erasures
 
-    async with await connect_async(namespace=namespace) as store:
-        lacking = await spread_erasures(store)
-        if not lacking and given is None:
-            return {}
-        try:
-            here = await RecordFolders().update(store.view, store.carrier, store.config.backup.uri, OUTSIDE_S, given)
-        except TimeTierError as error:
-            return lacking | ({} if given is None else {"--backups": error.message})
-        named = "" if given is None else RedactedUri(given).usable
-        if THE_ROUTER in lacking:
-            return here | {THE_ROUTER: lacking[THE_ROUTER]}
-        return {uri: why for uri, why in here.items() if uri in lacking or uri == named}
+    lacking = await spread_erasures(store)
+    if not lacking and given is None:
+        return {}
+    try:
+        here = await RecordFolders().update(store.view, store.carrier, OUTSIDE_S, store.config.backup.uri, given)
+    except TimeTierError as error:
+        return lacking | ({} if given is None else {"--backups": error.message})
+    if THE_ROUTER in lacking:
+        return here | {THE_ROUTER: lacking[THE_ROUTER]}
+    return {uri: why for uri, why in here.items() if uri in lacking or uri in by_uri([given])}
 
 
 def _look_again(namespace: str, owner: bytes, tables: list[str] | None, deleted: dict[str, int]) -> list[str]:
     """Return `_Result.unchecked`. A purge takes long, and an application may still write for the owner."""
     try:
-        found, _ = run_async(_find(namespace, owner, tables, deleted))
+        found = with_store(namespace, partial(_find, owner, tables, deleted=deleted))
     except TimeTierError as error:
         return [f"whether the owner was written again could not be checked: {error.message}"]
     if written := {table: items for table, items in found.items.items() if items != 0}:
@@ -208,25 +218,29 @@ def _purge(namespace: str, result: _Result) -> None:
         result.obstacles = reasons or [f"the run {run['id']} of the sink has ended as {run['state']}"]
 
 
-def _search_backups(owner: bytes, tables: list[str] | None, uris: list[str], result: _Result) -> None:
+def _search(owner: bytes, tables: list[str] | None, folders: list[KnownFolder | str]) -> list[OwnerSearch]:
+    from ...cluster.backup.erasure_folders import open_folder
     from ...cluster.backup.owner_search import OwnerSearch, search_owner
     from ...cluster.backup.redacted_uri import RedactedUri
-    from ...cluster.backup.target import Target
 
-    for uri in dict.fromkeys(uris):
+    def search(place: KnownFolder | str) -> OwnerSearch:
         try:
-            result.searches.append(search_owner(Target.of(uri), owner, tables))
+            return search_owner(open_folder(place), owner, tables)
         except TimeTierError as error:
-            result.searches.append(OwnerSearch(RedactedUri(uri).shown, unchecked=[error.message]))
-    if result.searches:
-        result.backups_uri, result.backups = result.searches[0].uri, result.searches[0].found
-        result.backups_error = "; ".join(f"{one.uri}: {one.unchecked[0]}" for one in result.searches if one.unchecked)
+            return OwnerSearch(
+                RedactedUri(place).shown if isinstance(place, str) else place.uri, unchecked=[error.message]
+            )
+
+    return list(map(search, folders))
 
 
 def _items_text(items: dict[str, int | None]) -> str:
-    return ", ".join(
-        f"{'uncounted items' if found is None else formatting.count(found, 'item')} in table {table}"
-        for table, found in items.items()
+    return (
+        ", ".join(
+            f"{'uncounted items' if found is None else formatting.count(found, 'item')} in table {table}"
+            for table, found in items.items()
+        )
+        or "no items but in backups"
     )
 
 
@@ -244,7 +258,7 @@ def _text(owner: str, result: _Result, config: Config) -> str:
     elif result.obstacles:
         lines.append("no read returns these items, but files may still have them: the purge has failed")
         lines += [f"  {obstacle}" for obstacle in result.obstacles]
-    else:
+    elif result.items:
         lines.append("no read returns these items; files keep them until `timetier sink --purge`, or erase_within")
     lines += _kept_lines(owner, result) + describe_kept(result.kept_files) + describe_lacking(result.unrecorded)
     return "\n".join(map(one_line, [*lines, *result.unchecked, *_backup_lines(result)]))
@@ -256,7 +270,7 @@ def _kept_lines(owner: str, result: _Result) -> list[str]:
 
 def _backup_lines(result: _Result) -> list[str]:
     if not result.searches:
-        return ["no backups were searched: the configuration has no backup.uri, and --backups was not given"]
+        return ["no backups were searched: the cluster knows no folder of backups, and --backups was not given"]
     lines = []
     for search in result.searches:
         if search.found:

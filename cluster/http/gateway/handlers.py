@@ -127,7 +127,7 @@ async def erase_owner(request: Request) -> types.ErasedOwner:
             request.store, request.rights, request.owner, tables, erasures.opened_in(prefer)
         )
     erased = types.ErasedOwner(dict(found), UNSET if tables is None else found.kept)
-    if found and await spread_erasures(request.store):  # the names of the folders are for operators
+    if await spread_erasures(request.store):  # the names of the folders are for operators
         erased.warnings = [types.WriteWarning(types.RECORD_PENDING, _RECORD_PENDING)]
     return erased
 

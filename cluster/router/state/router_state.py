@@ -13,7 +13,7 @@ from ...config.placement import NodePlace
 from ...errors import InvalidRequest
 from ...identity.folder_identity import Refused, nodes_with_data
 from ...placement.static_map import load_map
-from ...placement.topology import BEGINNING, COPYING, Restoring, Topology
+from ...placement.topology import BEGINNING, PHASES, Restoring, Topology
 from ...support.durable_file import write_durably
 from ...support.own_folder import OwnFolder
 from ...timelines.version_bases import with_base
@@ -147,9 +147,8 @@ class RouterState:
     def set_restoring(self, restore: str, phase: str) -> bool:
         """Set the phase of a restore from a backup. Return whether it has changed (the epoch is higher then).
 
-        `BEGINNING` closes the cluster. `COPYING` records that the whole cluster was found empty. "" reopens the
-        cluster, after the restore or if the restore has installed nothing. Raises InvalidRequest while another restore
-        is in progress.
+        `BEGINNING` closes the cluster. "" reopens it, after the restore or if the restore has installed nothing.
+        Raises InvalidRequest while another restore is in progress.
         """
         present = self.store.data.restoring
         wanted = Restoring(restore, phase) if phase else None
@@ -159,10 +158,10 @@ class RouterState:
             raise InvalidRequest(
                 f"restore {present.restore} is in progress: finish it, or cancel it with `timetier restore --abandon`"
             )
-        if phase == BEGINNING and present is not None:
-            return False  # it is already in a later phase
-        if phase not in ("", BEGINNING, COPYING) or (phase == COPYING and present is None):
+        if phase not in ("", *(PHASES if present else [BEGINNING])):
             raise InvalidRequest(f"phase={phase!r}: invalid for restore {restore} in its current phase")
+        if phase and present and PHASES.index(phase) < PHASES.index(present.phase):
+            return False
         self.store.data.restoring = wanted
         self.store.save_in_new_epoch()
         return True
