@@ -86,7 +86,7 @@ class JobsTrial(Trial):
         self._do(HEAD, "timetier down")
         self._up("--namespace other --data-dir /var/lib/timetier/other", storage=3, cold=1)
         assert _REFUSAL not in self._expect(
-            f"timetier restore {shared} --name slow --namespace other", "restored backup"
+            f"timetier restore {shared} --name slow --drill --namespace other", "restored backup"
         )
         assert self._exported("--namespace other") == before
         items = [(owner, item.key, item.value) for owner, timeline in backup.shared.items() for item in timeline.items]

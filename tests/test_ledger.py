@@ -279,7 +279,7 @@ def test_the_sum_of_money_holds_through_killed_workers_and_a_backup_under_load(r
         check(ledger)
 
     with local(recipe, tmp_path / "restored") as store:
-        run(store, "restore", tmp_path / "backups")
+        run(store, "restore", tmp_path / "backups", "--replace")
         ledger = recipe.Ledger(store)
         assert sum(map(ledger.balance, accounts)) < 8_000, "some transfers were in transit"
         check(ledger)

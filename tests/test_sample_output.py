@@ -73,7 +73,9 @@ def test_backups_restores_and_an_erasure(run: Run, tmp_path: Path) -> None:
         run("backup backups")
         assert_sample("cold files  cluster", run("backup list backups"))
     with timetier.local(tmp_path / "new"):
-        assert_sample("read back and compared", run(f"restore backups --name {first.split()[1]} --data-dir new"))
+        assert_sample(
+            "read back and compared", run(f"restore backups --name {first.split()[1]} --replace --data-dir new")
+        )
 
 
 @pytest.mark.medium

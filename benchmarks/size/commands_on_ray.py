@@ -142,7 +142,8 @@ def _filled_cluster(folder: Path) -> Iterator[list[int]]:
 
 
 def _command(verb: str, folder: Path, namespace: str) -> list[str]:
-    return [verb, str(folder / "backups"), "--data-dir", str(folder / "new"), "--namespace", namespace]
+    role = ["--drill"] if verb == "restore" else []
+    return [verb, str(folder / "backups"), *role, "--data-dir", str(folder / "new"), "--namespace", namespace]
 
 
 def measure(folder: Path, gb: float) -> dict[str, float]:

@@ -164,7 +164,7 @@ def measure(folder: Path, size: dict[str, Any]) -> dict[str, float]:
                 "export", folder, config, nodes, "export", TABLE, folder / "export.parquet", divisor=divisor
             )
         with _cluster(config := _config("new", folder, groups, 1), engines, None, delay_s) as nodes:
-            figures |= _run("restore", folder, config, nodes, "restore", backups, divisor=divisor)
+            figures |= _run("restore", folder, config, nodes, "restore", backups, "--drill", divisor=divisor)
             with timetier.connect(namespace=config.namespace) as store:
                 counts = {len(page.items) for page in store.table(TABLE).timelines(data.names[::97], limit=200)}
             if counts != {_PER_OWNER}:

@@ -26,18 +26,17 @@ def test_a_restore_asks_which_cluster_is_meant_unless_the_last_has_replaced_the_
         assert "backup probe in b is intact" in run("backup b --verify", "failed").replace(f"{Path.cwd()}/", "")
     with opened("new") as new:
         run("backup b --name empty", "new")
-        for line in ("restore b", "restore b --table chats", "backup b --verify"):
+        for line in ("restore b --replace", "restore b --table chats", "backup b --verify"):
             said = run(line, "new", status=1)
             assert "2 clusters" in said and "backup real of" in said and "backup probe of" in said
         shutil.rmtree("b/probe")
-        assert "using backup real of cluster" in run("restore b", "new")
+        assert "using backup real of cluster" in run("restore b --replace", "new")
         new.table("chats").append("alice", b"later")
         run("backup b --name successor", "new")
     with opened("third") as third:
-        assert "using backup successor" in run("restore b", "third")
+        assert "using backup successor" in run("restore b --replace", "third")
         assert values(third, "alice") == [b"later", b"saved"]
-    run("backup b --name returned", "lost")
-    assert "choose one with --name" in run("backup b --verify", "nowhere", status=1)
+    assert "has replaced this one" in run("backup b --name returned", "lost", status=1)
 
 
 def test_a_backup_that_lacks_the_writes_of_an_earlier_one_is_not_taken_in_silence() -> None:
@@ -52,9 +51,11 @@ def test_a_backup_that_lacks_the_writes_of_an_earlier_one_is_not_taken_in_silenc
     assert "lacks writes that the earlier backup full has" in run("backup b --verify", "nowhere")
     shutil.rmtree("b/stale")
     with opened("new"):
-        run("restore b --name old", "new")
+        run("restore b --name old --replace", "new")
         run("backup b", "new")
-    assert "restored from old, and lacks writes that full has" in run("backup b --verify", "nowhere")
+    assert "lacks writes that the earlier backup full has: it descends from another" in run(
+        "backup b --verify", "nowhere"
+    )
 
 
 def test_a_folder_that_has_lost_its_backups_is_reported_until_they_are_back_or_given_up() -> None:
@@ -71,7 +72,7 @@ def test_a_folder_that_has_lost_its_backups_is_reported_until_they_are_back_or_g
         shutil.rmtree("mnt")
         assert lost not in run("backup mnt/b --start-anew", "a") + run("backup mnt/b", "a")
     with opened("new"):
-        run("restore mnt/b", "new")
+        run("restore mnt/b --replace", "new")
         shutil.rmtree("mnt")
         assert lost in run("backup mnt/b", "new")
 
@@ -113,16 +114,18 @@ def test_a_full_restore_erases_again_whom_a_later_backup_of_its_history_knows_as
             run(f"backup b --name {folder}-after", folder)
     with opened("new") as new:
         with monkeypatch.context() as patches:
-            patches.setattr(restore, "erase_again", interrupted)
-            run("restore b --name lost-before", "new", status=1)
-        assert "erased again 1 owner erased since the backup: 'erin'" in run("restore b --name lost-before", "new")
+            patches.setattr(restore, "write_role", interrupted)
+            run("restore b --name lost-before --replace", "new", status=1)
+        assert "erased again 1 owner erased since the backup: 'erin'" in run(
+            "restore b --name lost-before --replace", "new"
+        )
         assert (values(new, "erin"), values(new, "bob")) == ([], [b"hello"])
         with new.table("chats").consume("search", timeout_s=60) as consumer:
             given = {work.owner: [change.value for change in work.changes] for work in islice(consumer, 2)}
         assert given["bob"] == [b"hello"] and b"secret" not in given["erin"]
         new.table("chats").append("erin", b"new account")
-        assert "is not empty" in run("restore b --name lost-before", "new", status=1)
+        assert "is not empty" in run("restore b --name lost-before --replace", "new", status=1)
         assert values(new, "erin") == [b"new account"]
     with opened("whole") as whole:
-        assert "'erin'" in run("restore b --name lost-before --include-erased", "whole")
+        assert "'erin'" in run("restore b --name lost-before --include-erased --replace", "whole")
         assert values(whole, "erin") == [b"secret"]

@@ -84,12 +84,13 @@ def test_an_application_comes_and_goes_during_a_command(is_first: bool, monkeypa
     if not is_first:
         store.close()
 
-    def meanwhile(*_: object) -> None:
+    def meanwhile(*_: object) -> list[object]:
         nonlocal store
         store.close()
         store = timetier.local("data", config=SMALL | {"tables": {"t": {"cold_after": "3s"}}})
+        return []
 
-    monkeypatch.setattr(erase, "_search_backups", meanwhile)  # between two steps that use the store
+    monkeypatch.setattr(erase, "_search", meanwhile)  # between two steps that use the store
     run("erase a --yes --no-purge")
     with store:
         table = store.table("t")
@@ -140,13 +141,13 @@ def back_up_two_tables() -> dict[str, Any]:
 def test_a_restore_brings_policies_and_refuses_another_unit() -> None:
     own = back_up_two_tables()
     with timetier.local("new", config=SMALL | {"default_table": None}) as store:
-        assert "table own has the backup's policy: timestamp_unit = ms" in run("restore copies", "new")
+        assert "table own has the backup's policy: timestamp_unit = ms" in run("restore copies --replace", "new")
     assert policies("new") == {"own": own, "plain": TableConfig(timestamp_unit="s").model_dump()}
     with timetier.local("other", config=SMALL | {"tables": {"plain": {"keep_last": 5}}}) as store:
-        remedy = run("restore copies", "other", status=1).split("`")[1]
+        remedy = run("restore copies --replace", "other", status=1).split("`")[1]
         assert list(policies("other")) == ["plain"] and store.table("plain").count("a") == 0
         run(remedy.removeprefix("timetier"), "other")
-        assert "keep_last = 5 (in the backup all)" in run("restore copies", "other")
+        assert "keep_last = 5 (in the backup all)" in run("restore copies --replace", "other")
         assert (policies("other")["own"], policies("other")["plain"]["keep_last"]) == (own, 5)
 
 
@@ -199,7 +200,7 @@ def test_a_store_goes_on_with_what_a_bad_block_has_left() -> None:
     run("erase o1 --yes")
     run("backup copies")
     local_in_this_process("restored", config=config).close()
-    run("restore copies", "restored")
+    run("restore copies --replace", "restored")
     with local_in_this_process("restored") as store:
         found = {owner: [item.value for item in store.table("t").iterate(owner)][::-1] for owner in values}
         assert store.table("t").append("o2", b"more").version > appended.version

@@ -2,33 +2,32 @@
 
 from __future__ import annotations
 
+import io
 import json
 import logging
 import os
 import shutil
 import threading
 import time
-from collections import Counter
 from pathlib import Path
 
-import msgspec
 import pytest
 import timetier
 from servers.object_store import SECRET, object_store
 from support.commands_in_this_process import opened, run, terminal, values  # noqa: F401  (a fixture)
-from support.waiting import until
 from timetier.cluster.backup import erasure_files, erasure_folders
-from timetier.cluster.backup.format import MANIFEST, decode_manifest, encode_manifest
-from timetier.cluster.backup.leases import cluster_tag
-from timetier.cluster.backup.target import Target
-from timetier.cluster.catalog.erasure_records import erased_timeline
+from timetier.cluster.backup.format import MANIFEST
 from timetier.cluster.router import erasure_keeper
 from timetier.cluster.router.erasure_keeper import ErasureKeeper
-from timetier.cluster.transport.write_requests import wipe_of
 
 pytestmark = pytest.mark.medium
 
 LACKS = "has not got the record"
+
+
+class Terminal(io.StringIO):
+    def isatty(self) -> bool:
+        return True
 
 
 def filled(folder: str) -> timetier.LocalStore:
@@ -40,7 +39,7 @@ def filled(folder: str) -> timetier.LocalStore:
 def restored(line: str, status: int = 0) -> tuple[list[str], str]:
     """The owners that have items after a restore into a new store, and what the command has said."""
     with opened("restored") as store:
-        said = run(f"restore {line}", "restored", status=status)
+        said = run(f"restore {line} {'' if '--table' in line else '--drill'}", "restored", status=status)
         owners = [owner for owner in ("bob", "erin") if values(store, owner)]
     shutil.rmtree("restored")
     return owners, said
@@ -55,13 +54,6 @@ def wait_for_records(folder: str) -> None:
     while not records_in(folder):
         assert time.monotonic() < ends_s
         time.sleep(0.02)
-
-
-def make_older(backup: str, days: int) -> None:
-    path, back_us = Path(backup, MANIFEST), days * 86_400_000_000
-    old = decode_manifest(path.read_bytes(), backup)
-    older = msgspec.structs.replace(old, began_us=old.began_us - back_us, ended_us=old.ended_us - back_us)
-    path.write_bytes(encode_manifest(older))
 
 
 @pytest.mark.parametrize("by", ["command", "client", "gateway"])
@@ -152,125 +144,76 @@ def test_the_command_reaches_a_bucket_whose_credentials_the_router_lacks(
         assert restored(uri)[0] == ["bob"]
 
 
-def test_a_record_that_the_cluster_has_lost_does_not_bind_what_was_written_after_the_erasure() -> None:
-    with filled("a") as store:
-        run("backup b --name before", "a")
-        store.erase_owner("erin")
-        store.table("chats").append("erin", b"new account")
-        client = store._store
-        store.run(client.write_one(wipe_of(erased_timeline(client.view), -1)))
-        run("backup b --name after", "a")
-    assert [restored(f"b --name {name}")[0] for name in ("before", "after")] == [["bob"], ["bob", "erin"]]
+def test_a_whole_restore_has_to_be_told_what_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+    with filled("production"), opened("new") as new:
+        run("backup b", "production")
+        assert "pass --replace or --drill" in run("restore b", "new", status=2)
+        for options in ("--replace --drill", "--drill --table chats"):
+            assert "pass one of" in run(f"restore b {options}", "new", status=2)
+        assert values(new, "bob") == [] and not list(Path("b").glob("*/lease.restore.*"))
+        monkeypatch.setattr("sys.stdin", Terminal("\ndrill\n"))
+        assert "what is this restore?" in run("restore b", "new")
+        assert "as a drill" in run("backup b", "new", status=1)
+        assert "as a drill" in run("backup b --from-survivors", "new", status=1)
+        run("backup its-own", "new")
 
 
-def test_an_erasure_in_a_drill_never_binds_production() -> None:
-    with filled("production") as production:
-        run("backup b --name first", "production")
-        with opened("drill") as drill:
-            run("restore b", "drill")
-            drill.erase_owner("erin")
-            owners, said = restored("b")
-            assert owners == ["bob", "erin"] and "counts as a drill" in said and "'erin'" in said
-            run("backup b --name of-the-drill", "drill")
-        production.table("chats").delete_timeline("erin")
-        run("restore b --name first --table chats --undelete", "production")
-        assert values(production, "erin") == [b"secret"]
-        run("backup b --name second", "production")
-    for name in ("first", "second"):
-        owners, said = restored(f"b --name {name}")
-        assert owners == ["bob", "erin"] and "drill" not in said
-
-
-@pytest.mark.parametrize("has_records", [False, True])
-def test_a_drill_with_backups_in_productions_folder_binds_nothing_before_productions_next_backup(
-    has_records: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def signs_of_life() -> list[erasure_files.RecordFile]:
-        files = erasure_files.record_files(Target.of("b")).get(tag, [])
-        return [file for file in files if file.written_us > restored_us]
-
-    def look(target: Target, cluster_id: str) -> bool:
-        looks[cluster_tag(cluster_id)] += 1
-        return erasure_files.seems_replaced(target, cluster_id)
-
-    looks: Counter[str] = Counter()
-    monkeypatch.setattr(erasure_folders, "seems_replaced", look)
-    monkeypatch.setattr(erasure_keeper, "RETRY_S", 0.1)
-    monkeypatch.setattr(erasure_keeper, "LOOK_AGAIN_S", 0.0)
+def test_a_take_over_names_the_erasures_of_both_sides_and_asks(monkeypatch: pytest.MonkeyPatch) -> None:
     with filled("production") as production, opened("drill") as drill:
-        if has_records:
-            production.table("chats").append("gone", b"secret")
-            production.erase_owner("gone")
-        run("backup b --name first", "production")
-        tag = cluster_tag(decode_manifest(Path("b/first", MANIFEST).read_bytes(), "first").cluster_id)
-        run("restore b", "drill")
-        run("backup b --name of-the-drill", "drill")
-        # Not the present time: production may have answered the restore before that has returned.
-        of_the_drill = decode_manifest(Path("b/of-the-drill", MANIFEST).read_bytes(), "of-the-drill").cluster_id
-        restored_us = erasure_files.read_origins(Target.of("b"), cluster_tag(of_the_drill))[0].restored_us
-        drill.erase_owner("erin")
-        until(signs_of_life)
-        before = looks[tag]
-        until(lambda: looks[tag] >= before + 2)  # the first of these has ended
-        assert len(signs_of_life()) == 1
-        assert "choose one with --name" in restored("b", status=1)[1], "the drill's backup is the latest"
-        assert restored("b --name first")[0] == ["bob", "erin"]
+        run("backup b", "production")
+        run("restore b --drill", "drill")
+        production.erase_owner("erin")
+        drill.erase_owner("bob")
+        said = run("backup b --take-over", "drill", status=2)
+        assert "will bring back: 'bob'" in said and "have erased: 'erin'" in said and "requires --yes" in said
+        monkeypatch.setattr("sys.stdin", Terminal("n\ny\n"))
+        assert "take over?" in run("backup b --take-over", "drill", status=130)
+        assert values(drill, "erin") == [b"secret"] and restored("b")[0] == ["bob"]
+        run("backup b --take-over", "drill")
+        assert values(drill, "erin") == [] and restored("b")[0] == []
+        assert "has replaced this one" in run("backup b", "production", status=1)
 
 
-def test_a_drill_with_backups_beside_those_of_a_stopped_production_costs_no_owner_for_good() -> None:
-    """Nothing tells this drill from a successor. So a restore names whom it keeps out, and can bring them back."""
-    with filled("production"):
-        run("backup b --name first", "production")
-    with opened("drill") as drill:
-        run("restore b", "drill")
-        run("backup b --name of-the-drill", "drill")
-        drill.erase_owner("erin")
-    owners, said = restored("b --name first")
-    assert owners == ["bob"] and "'erin'" in said
-    assert restored("b --name first --include-erased")[0] == ["bob", "erin"]
-
-
-def test_a_successor_whose_predecessor_ran_on_for_a_while_has_its_erased_owners_named() -> None:
-    with filled("old"), opened("new") as new:
-        run("backup b --name first", "old")
-        run("restore b", "new")
-        run("backup b --name last", "old")
-        run("backup b --name of-the-new", "new")
-        new.erase_owner("erin")
-    said = restored("b --name first")[1]
-    assert "If it was no drill" in said and "'erin'" in said
+def test_the_command_searches_all_known_folders_and_erases_an_owner_that_only_they_have() -> None:
+    with opened("lost") as lost:
+        lost.table("chats").append("bob", b"hello")
+        run("backup b --name older", "lost")
+        for table in ("chats", "notes"):
+            lost.table(table).append("erin", b"secret")
+        run("backup b --name newer", "lost")
+    with opened("new"):
+        run("restore b --name older --replace", "new")
+        run("backup moved", "new")
+        assert "Check the name" in run("erase erni --yes", "new", status=1)
+        assert "no table 'nots'" in run("erase erin --table nots --yes", "new", status=1)
+        assert "may still have them: newer" in run("erase erin --table notes --yes", "new")
+        assert restored("b --name newer")[0] == ["bob", "erin"]
+        shutil.rmtree("moved")
+        assert "not checked in" in run("erase erni --yes", "new", status=1)
+        assert "not checked in" in run("erase erin --yes", "new")
+    assert restored("b --name newer")[0] == ["bob"]
 
 
 def test_an_erasure_in_a_copy_of_the_data_folder_does_not_bind_the_original() -> None:
     with filled("production"):
-        run("backup b", "production")
+        run("backup b --name first", "production")
     shutil.copytree("production", "copy")
     assert "another copy of this cluster" in run("erase erin --yes --no-purge --backups b", "copy")
     assert restored("b")[0] == ["bob", "erin"]
+    run("backup b --take-over --yes", "copy")
+    assert restored("b --name first")[0] == ["bob"]
 
 
-def test_a_successor_binds_its_predecessors_backups_and_prunes_them_after_a_week() -> None:
-    def backups() -> list[str]:
-        return sorted(path.parent.name for path in Path("b").glob(f"*/{MANIFEST}"))
-
+def test_an_erasure_does_not_bind_the_backups_of_an_unrelated_cluster() -> None:
     for folder in ("unrelated", "lost"):
         with filled(folder):
             run(f"backup b --name {folder}", folder)
-    make_older("b/unrelated", 30)
-    make_older("b/lost", 6)
     with opened("new") as new:
-        run("restore b --name lost", "new")
-        run("backup b --name 1 --keep 2", "new")
+        run("restore b --name lost --replace", "new")
         new.erase_owner("erin")
-        assert restored("b --name lost")[0] == ["bob"]
-        assert restored("b --name unrelated")[0] == ["bob", "erin"]
-        run("backup b --name 2 --keep 2", "new")
-        assert backups() == ["1", "2", "lost", "unrelated"], "it may still run"
-        make_older("b/lost", 2)
-        run("backup b --name 3 --keep 4", "new")
-        assert "lost" in backups(), "the successor has too few"
-        run("backup b --name 4 --keep 2", "new")
-        assert backups() == ["3", "4", "unrelated"]
+        assert [restored(f"b --name {name}")[0] for name in ("lost", "unrelated")] == [["bob"], ["bob", "erin"]]
+        run("backup b --name own --keep 1", "new")
+    assert sorted(path.parent.name for path in Path("b").glob(f"*/{MANIFEST}")) == ["own", "unrelated"]
 
 
 def test_what_a_lost_cluster_has_erased_does_not_bind_its_successors_new_owner() -> None:
@@ -280,7 +223,7 @@ def test_what_a_lost_cluster_has_erased_does_not_bind_its_successors_new_owner()
         lost.table("chats").append("erin", b"secret")
         lost.erase_owner("erin")
     with opened("new") as new:
-        run("restore b", "new")
+        run("restore b --replace", "new")
         new.table("chats").append("erin", b"new account")
         run("backup b", "new")
     assert restored("b")[0] == ["bob", "erin"]

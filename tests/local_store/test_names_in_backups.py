@@ -56,10 +56,10 @@ def test_no_backup_after_the_purge_has_the_name_and_its_restore_serves_the_owner
             assert files_with_the_name(name) == []
         assert "is intact" in run("backup b --verify", "a")
     with opened("early") as early:
-        run("restore b --name unpurged", "early")
+        run("restore b --name unpurged --drill", "early")
         assert values(early, ERIN) == []
     with opened("new") as new:
-        assert "lacks writes" not in run("restore b", "new")
+        assert "lacks writes" not in run("restore b --replace", "new")
         assert [values(new, ERIN, table) for table in ("chats", "alone")] == [[], []]
         assert all(values(new, owner) == [b"old"] for owner in others)
         for table in ("chats", "alone"):
@@ -71,7 +71,7 @@ def test_no_backup_after_the_purge_has_the_name_and_its_restore_serves_the_owner
         assert [values(new, ERIN, table) for table in ("chats", "alone")] == [[b"new account"]] * 2
         run("backup b --name successor", "new")
     with opened("next") as following:
-        assert "using backup successor" in run("restore b", "next")
+        assert "using backup successor" in run("restore b --replace", "next")
         assert values(following, ERIN) == [b"new account"]
 
 
@@ -87,10 +87,10 @@ def test_a_backup_has_the_name_until_the_groups_that_knew_the_owner_have_got_the
             run("backup b --name told", "a")
         assert files_with_the_name("told") == []
     with opened("early") as early:
-        run("restore b --name waiting", "early")
+        run("restore b --name waiting --drill", "early")
         assert next_work(early, "search", 1) == {ERIN: ["clear"]}
     with opened("new") as new:
-        run("restore b --name told", "new")
+        run("restore b --name told --replace", "new")
         new.table("chats").append(ERIN, b"new account")
         for group in ("search", "later"):
             assert next_work(new, group, 1)[ERIN][-1] == b"new account"
@@ -106,5 +106,5 @@ def test_an_owner_that_was_written_again_or_only_deleted_stays_in_backups() -> N
         store.sink(before=LATER, purge=True)
         run("backup b", "a")
     with opened("new") as new:
-        run("restore b", "new")
+        run("restore b --replace", "new")
         assert (values(new, ERIN), new.table("chats").timeline("bob").version) == ([b"new account"], deleted)

@@ -247,7 +247,7 @@ def test_a_restore_to_other_groups_runs_as_tasks(
     command("backup", tmp_path / "backups")
     start_cluster(config(OTHER, tmp_path / "new", 3, 1))
     try:
-        command("restore", tmp_path / "backups", namespace=OTHER)
+        command("restore", tmp_path / "backups", "--drill", namespace=OTHER)
         assert tasks_in(caplog) >= {f"restore of storage group {group}" for group in range(3)}
         with timetier.connect(namespace=OTHER) as store:
             assert [item and item.value for item in store.table("t").get_many(list(ITEMS))] == list(ITEMS.values())

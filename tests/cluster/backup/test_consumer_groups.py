@@ -63,7 +63,7 @@ def test_a_restored_group_gets_the_deletions_that_were_waiting_and_no_others(old
     for _ in range(2):  # the second one reuses the states of the first
         assert command(old, "backup", tmp_path) == 0
     with timetier.local(config=CONFIG) as new:
-        assert command(new, "restore", tmp_path) == 0
+        assert command(new, "restore", tmp_path, "--drill") == 0
         told = []
         for work in new.table("t").consume("g", drain=True, timeout_s=120):
             with work:
@@ -100,15 +100,15 @@ def test_groups_go_on_in_a_restored_store(old: Any, tmp_path: Path, monkeypatch:
     with timetier.local(config=CONFIG) as new:
         with monkeypatch.context() as patch:
             patch.setattr(restore._RestoreRun, "_copy", killed)
-            assert command(new, "restore", tmp_path) == 1
+            assert command(new, "restore", tmp_path, "--drill") == 1
         assert command(new, "restore", "--abandon") == 0 and not run_script(new, list_groups)
         new.table("t").consume("g", start="now").close()  # a worker that was started too early
         with monkeypatch.context() as patch:
             patch.setattr(restore, "release_groups", killed)
-            assert command(new, "restore", tmp_path) == 1
+            assert command(new, "restore", tmp_path, "--drill") == 1
         with pytest.raises(Unavailable, match="waits for `timetier restore`"):
             new.table("t").consume("g")
-        assert command(new, "restore", tmp_path) == 0
+        assert command(new, "restore", tmp_path, "--drill") == 0
         with pytest.raises(VersionConflict):  # a worker of the old store
             new.run(new._store.group_calls("t", "g").save(saved.generation, [Progress(b"waits", 9)]))
         assert answer_all(new) == {"waits": [b"cold", b"3"]}

@@ -54,7 +54,7 @@ def test_erasures_add_files_from_the_log_until_one_replaces_them(
 
     virtual_time.run(asyncio.wait_for(body(), 120))
     manifest = read_manifest(target, "one")
-    assert ErasedSince(target, manifest).has("t", b"0")
+    assert ErasedSince(target, manifest).has("t", b"0", "t")
     oldest = min((tmp_path / "b" / ERASED_FOLDER).iterdir())
     oldest.write_bytes(oldest.read_bytes()[:-1] + b"?")
     (warning,) = ErasedSince(target, manifest).warnings

@@ -129,7 +129,7 @@ def test_two_erasures_at_once_act_as_one(tmp_path, has_copies):
         await asyncio.gather(*[store.erase_owner(owner) for owner in owners for store in stores])
         view, raw = cluster.store.view, [owner.encode() for owner in owners]
         await cluster.run(record_erasure(view, "t", raw[0], ErasedOwner(2, [])))  # the earlier one, very late
-        assert await cluster.run(find_records(view, "t", raw)) == dict.fromkeys(raw, ErasedOwner(3, []))
+        assert await cluster.run(find_records(view, "t", raw)) == dict.fromkeys(raw, ErasedOwner(3, [], has_id=True))
         assert (await follow(cluster.table))[0] == {"stays"}
         async with cluster.table.consume("later", drain=True, timeout_s=600) as consumer:
             async for work in consumer:

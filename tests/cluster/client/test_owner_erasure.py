@@ -38,7 +38,9 @@ def test_it_deletes_in_all_tables_and_tiers_and_can_be_repeated(tmp_path, way):
             0,
             2,
         ]
-        assert len((await cluster.store.read_page(erased_timeline(cluster.store.view), b"", 9)).items) == 2
+        assert len((await cluster.store.read_page(erased_timeline(cluster.store.view), b"", 9)).items) == 2 + 3, (
+            "and ids"
+        )
 
     play(tmp_path, steps)
 
@@ -170,7 +172,7 @@ def test_restores_keep_an_owner_out_of_the_chosen_tables_only(tmp_path, capsys, 
         assert counts(store, "profiles", "books") == [0, 1]
 
     with timetier.local(tmp_path / "successor", config=config) as store:
-        assert run("successor", "restore", backups) == 0
+        assert run("successor", "restore", backups, "--replace") == 0
         assert counts(store, "profiles", "books") == [0, 1]
         store.table("books").delete_timeline("ann")  # the restore has left a record of its own
         run("successor", "restore", backups, "--undelete", "--table", "books")

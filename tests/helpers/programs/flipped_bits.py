@@ -233,7 +233,7 @@ class Trial:
                 said = self._back_up_survivor(report["lost"][NODE]["buckets_with_unknown_timelines"])
             terminal.folder = self._folder / "restored"
             with _open(terminal.folder) as store:
-                terminal.run("restore", self._folder / "rescue")
+                terminal.run("restore", self._folder / "rescue", "--replace")
                 self._check(store, said)
                 return "restored"
 

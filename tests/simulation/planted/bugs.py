@@ -16,6 +16,7 @@ from . import (
     reads,
     rebalancing,
     recovery,
+    restores,
     sink,
 )
 
@@ -23,6 +24,7 @@ _TABLES = (
     consensus,
     reads,
     recovery,
+    restores,
     sink,
     deletion,
     rebalancing,
