@@ -132,6 +132,8 @@ async def run_backup(
             else:
                 report.removed, report.cold_files_removed = pruned.removed, pruned.cold_files_removed
                 report.warnings += pruned.warnings
+                if pruned.bytes_removed and (versions := await asyncio.to_thread(target.describe_kept_versions)):
+                    note(versions)
         report.warnings += notes[:_MOST_NOTES]
         reports.finish(report)
         return report

@@ -29,13 +29,14 @@ _NOT_OF_USERS = ("lost+found", ".DS_Store", WRITER_PREFIX, ERASED_FOLDER)
 class OwnerSearch:
     """`read`: how many backups were. `found`: the backups and stray cold files that may have data of the owner.
 
-    `unchecked`: what could not be read, and why.
+    `unchecked`: what could not be read, and why. `versions`: see `Target.describe_kept_versions`.
     """
 
     uri: str
     read: int = 0
     found: list[str] = field(default_factory=list)
     unchecked: list[str] = field(default_factory=list)
+    versions: str = ""
 
 
 def search_owner(target: Target, owner: bytes, tables: Collection[str] | None = None) -> OwnerSearch:
@@ -46,6 +47,7 @@ def search_owner(target: Target, owner: bytes, tables: Collection[str] | None = 
     searcher = _Searcher(target, owner, tables)
     searcher.search_folder("")
     result = searcher.result
+    result.versions = target.describe_kept_versions()
     if not (result.read or result.found or result.unchecked):
         result.unchecked.append("there is no backup: check the name, and that its disk is mounted on this machine")
     return result

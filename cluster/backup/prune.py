@@ -18,7 +18,7 @@ from .erasure_files import ERASED_FOLDER, unneeded_files
 from .families import Families
 from .format import COLD_FOLDER, COPIED, MANIFEST, PART_NAME, Manifest
 from .leases import BACKUP, PRUNE, Lease, cluster_tag, is_lease, leases_in
-from .reader import read_cold_files, read_manifest, require_all
+from .reader import has_backup_files, read_cold_files, read_manifest, require_all
 from .target import ListedFile, Target
 
 UNLEASED_S = 86_400.0  # earlier releases take no lease: what was written within this time may be of a running backup
@@ -130,7 +130,7 @@ class _Pruning:
                         failed[name] = tags
                     elif name in self.in_use:
                         self.knows_needed = False
-                    else:
+                    elif has_backup_files(files):
                         self._hold_cold(name, error.message)
             elif files and all(map(is_lease, files)) and name not in self.in_use:
                 failed[name] = set()

@@ -7,9 +7,10 @@ would remove the original's. So a file beside the backups has the `folders_token
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 from ..carriers.base import Carrier
-from ..errors import Rejected
+from ..errors import Corrupt, Rejected
 from ..scripting.drive import drive
 from ..scripting.view import View
 from ..sink.ownership import folders_token
@@ -72,7 +73,9 @@ async def own_token(view: View, carrier: Carrier) -> bytes:
 def writer_of(target: Target, cluster_id: str) -> bytes:
     """Return the `own_token` of the writer, b"" if there is none. Blocks."""
     file = _file_of(cluster_id)
-    return b"".join(target.raw_pieces(file)) if target.size(file) else b""  # empty after a kill
+    with suppress(Corrupt):  # a lifecycle rule has archived or removed it
+        return b"".join(target.raw_pieces(file)) if target.size(file) else b""  # empty after a kill
+    return b""
 
 
 def _file_of(cluster_id: str) -> str:

@@ -273,6 +273,8 @@ def _backup_lines(result: _Result) -> list[str]:
         return ["no backups were searched: the cluster knows no folder of backups, and --backups was not given"]
     lines = []
     for search in result.searches:
+        if search.versions:
+            lines.append(search.versions)
         if search.found:
             lines.append(f"backups in {search.uri} that may still have them: {', '.join(search.found)}")
         lines += [f"not checked in {search.uri}: {why}" for why in search.unchecked[:_MOST_LINES]]

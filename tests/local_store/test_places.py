@@ -50,7 +50,7 @@ def bucket() -> Iterator[ObjectStore]:
 def restored(uri: str) -> list[str]:
     """Return the owners who have items after a restore into a new store."""
     with opened("restored") as store:
-        run(f"restore {uri}", "restored")
+        run(f"restore {uri} --drill", "restored")
         return [owner for owner in ("bob", "erin") if values(store, owner)]
 
 
