@@ -9,10 +9,11 @@ from typing import Any
 
 import pytest
 import timetier
-from agents import Agent, Runner
+from agents import Agent, Runner, SQLiteSession
 from agents.extensions.memory.encrypt_session import EncryptedSession
 from agents.memory import OpenAIResponsesCompactionSession, Session
 from agents.testing import ScriptedModel, assistant_message
+from cryptography.fernet import InvalidToken
 from servers.gateway import ServedGateway
 from support.waiting import TIMEOUT_S, until
 from timetier.actors.client.pickled_tables import unpickled_async_table
@@ -36,7 +37,8 @@ def test_items_keep_their_order_and_limits_take_the_newest(store: timetier.Store
             await session.add_items(part)
         assert await session.get_items() == await session.get_items(20_000) == items
         assert await session.get_items(1_001) == items[-1_001:]
-        assert await session.get_items(0) == await session.get_items(-1) == []
+        assert (await session.get_items(0), await session.get_items(-1)) == ([], items)
+        assert session.session_settings == SQLiteSession("a").session_settings
         limited = TimeTierSession("a", table, session_settings={"limit": 2})
         assert (await limited.get_items(), await limited.get_items(3)) == (items[-2:], items[-3:])
         assert await session.pop_item() == items[-1]
@@ -176,13 +178,13 @@ def test_a_store_that_is_closed_during_a_write_does_not_cancel_the_caller(
         asyncio.run(body(store))
 
 
-def compacting(session: Any, output: list[Any]) -> OpenAIResponsesCompactionSession:
+def compacting(session: Any, output: list[Any], *, by_itself: bool = False) -> OpenAIResponsesCompactionSession:
     async def compact(**_: Any) -> Any:
         return SimpleNamespace(output=output, usage=None)
 
     client: Any = SimpleNamespace(responses=SimpleNamespace(compact=compact))
     return OpenAIResponsesCompactionSession(
-        "a", session, client=client, compaction_mode="input", should_trigger_compaction=lambda _: False
+        "a", session, client=client, compaction_mode="input", should_trigger_compaction=lambda _: by_itself
     )
 
 
@@ -272,3 +274,51 @@ def test_only_a_limit_of_the_caller_shows_an_output_without_its_call(gateway: Se
     asyncio.run(session.add_items([OUTPUTS[0], answers[0], *whole]))
     assert asyncio.run(session.get_items()) == asyncio.run(session.get_items(99)) == whole
     assert asyncio.run(session.get_items(5)) == whole[1:]
+
+
+def test_a_pop_with_a_wrong_key_raises_and_keeps_all_items(store: timetier.Store) -> None:
+    async def body() -> None:
+        session: Any = TimeTierSession("a", store.table("t"))
+        right, wrong = (EncryptedSession("a", session, key) for key in ("right", "wrong"))
+        await right.add_items(said(*range(3)))
+        with pytest.raises(InvalidToken):
+            await wrong.pop_item()
+        assert [await right.pop_item(), *await right.get_items()] == said(2, 0, 1)
+
+    asyncio.run(body())
+
+
+@pytest.mark.parametrize("limit", [None, 2])
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_a_run_compacts_what_the_model_has_seen_as_with_the_session_of_the_sdk(
+    gateway: ServedGateway, limit: int | None, is_encrypted: bool
+) -> None:
+    async def history(stored: Any) -> Any:
+        session: Any = compacting(stored, said("summary"), by_itself=True)
+        session = EncryptedSession("a", session, "key") if is_encrypted else session
+        await session.add_items(said(*range(5)))
+        await Runner.run(Agent(name="a", model=ScriptedModel([[assistant_message("ok")]])), "hello", session=session)
+        return await session.get_items(99)
+
+    ours = TimeTierSession("a", gateway.tiers.table(), session_settings={"limit": limit})
+    theirs = SQLiteSession("a", session_settings={"limit": limit})
+    assert asyncio.run(history(ours)) == asyncio.run(history(theirs)) == said(*range(3 if limit else 0), "summary")
+
+
+@pytest.mark.parametrize("batch_items", [2, 100])
+@pytest.mark.parametrize("summary", [[], ["x", "y", "z"]])
+def test_the_newest_items_are_replaced_with_the_expired_ones_unless_the_session_has_changed(
+    gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch, batch_items: int, summary: list[str]
+) -> None:
+    async def body() -> None:
+        session = TimeTierSession("a", gateway.tiers.table())
+        await session.add_items(said("old", "old", "kept", "old", 1, 2))
+        for is_overtaken in (True, False):
+            snapshot = await session._get_compaction_snapshot(3, prune_prefix=lambda item: [item] == said("old"))
+            assert snapshot is not None and not snapshot.complete
+            await session.add_items(said(3) if is_overtaken else [])
+            assert await snapshot.replace_suffix(1, said(*summary)) is not is_overtaken
+        assert await session.get_items() == said("kept", "old", 1, *summary)
+
+    monkeypatch.setattr(openai_agents, "_BATCH_ITEMS", batch_items)
+    asyncio.run(body())
