@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections.abc import Callable
 from types import TracebackType
 from typing import Any
 
@@ -20,6 +21,7 @@ from ..runtime.ray_session import get_actor, is_ray_client
 _TIMEOUT_S = 5.0
 _LAST_ATTEMPTS = 6  # a Router that is restarting should still learn the outcome
 _PAUSE_S = 2.0
+_LOSSES = "it was taken from survivors, and may lack data"
 
 logger = logging.getLogger(__name__)
 
@@ -29,11 +31,14 @@ class BackupReports:
 
     `run`: the Router's name for a scheduled backup. If the Router has replaced that run, the task is cancelled.
     `namespace`: None for a local store, which has nobody to report to.
+    `is_whole`: False if it may lack data, so that the Router must not count it as the last backup.
     """
 
-    def __init__(self, namespace: str | None, name: str, place: str, run: str = "") -> None:
+    def __init__(self, namespace: str | None, name: str, place: str, run: str = "", *, is_whole: bool = True) -> None:
         self._namespace = namespace
         self._report = BackupUpdate(name=name, place=place, state=RUNNING, error="", run=run, began_at=time.time())
+        self._began_s = time.monotonic()
+        self._is_whole = is_whole
         self._outcome = SUCCEEDED
         self._task: asyncio.Task[None] | None = None
 
@@ -41,12 +46,21 @@ class BackupReports:
         """Record the progress, for the next report."""
         self._report |= {"done": progress.buckets_done, "total": progress.buckets}
 
+    def following(self, shown: Callable[[BackupProgress], None]) -> Callable[[BackupProgress], None]:
+        """Return a function that records the progress, and passes it on to `shown`."""
+
+        def follow(progress: BackupProgress) -> None:
+            self.progress(progress)
+            shown(progress)
+
+        return follow
+
     def finish(self, report: BackupReport) -> None:
         """Record the result, for the final report."""
         self._report["bytes"] = report.storage_bytes + report.cold_bytes
         if report.most_items is not None:
             self._report["most_items"] = report.most_items
-        self._report["error"] = "; ".join(report.warnings)
+        self._report["error"] = "; ".join([*([] if report.losses is None else [_LOSSES]), *report.warnings])
 
     def skip(self, state: str) -> None:
         """Record that no backup was taken, and the state that tells the Router why."""
@@ -67,6 +81,7 @@ class BackupReports:
             self._report |= {"state": FAILED, "error": reason}
         elif error is not None:
             self._report |= {"state": INTERRUPTED, "error": "it was stopped before it was complete"}
+        self._report["took_s"] = time.monotonic() - self._began_s  # not the time that the last reports take
         if self._outcome == SUCCEEDED:
             await self._send(DASHBOARD)
         for _ in range(_LAST_ATTEMPTS if self._report["run"] else 0):
@@ -85,9 +100,9 @@ class BackupReports:
 
     async def _send(self, name: str) -> Any:
         """Return the response of the actor, None if there is none."""
-        if self._namespace is None:
+        if self._namespace is None or (name == ROUTER and not self._is_whole):
             return None
-        report = self._report.copy()
+        report: BackupUpdate = {"took_s": time.monotonic() - self._began_s, **self._report}
         try:
             async with asyncio.timeout(_TIMEOUT_S):
                 actor = await in_thread(get_actor, name, self._namespace)

@@ -13,6 +13,7 @@ import logging
 import secrets
 import sys
 import time
+from collections import deque
 from collections.abc import Callable
 
 import msgspec
@@ -21,7 +22,7 @@ from ...cluster.backup.redacted_uri import RedactedUri
 from ...cluster.config.schedule import LATE_S, Schedule
 from ...cluster.router.scheduler import JOB, POLL_S, JobHandle, JobScheduler, RunOutcome, RunPoll
 from ...cluster.router.state.router_state import RouterState
-from ...cluster.status.backups import EMPTY, BackupStatus, BackupUpdate
+from ...cluster.status.backups import EMPTY, KEPT_BACKUPS, BackupStatus, BackupUpdate
 from ...cluster.status.job_states import ENDED, FAILED, INTERRUPTED, RUNNING, SUCCEEDED
 from ...cluster.support import formatting
 from ...cluster.support.counters import Counters
@@ -86,6 +87,7 @@ class BackupRuns:
             self._record = _Record()
         self._began = self._heard_at = wall_s()
         self._other, self._other_heard_at = "", 0.0  # a backup that this Router has not started
+        self._ended = deque[BackupUpdate](maxlen=KEPT_BACKUPS)  # for the dashboard, which saves them
         self._scheduler = JobScheduler("backup", self, wall_s, poll_s)
         self.tasks = self._scheduler.tasks
 
@@ -117,6 +119,8 @@ class BackupRuns:
             self._other, self._other_heard_at = (report["name"] if state == RUNNING else ""), now
         if state == RUNNING:
             return True
+        if state != EMPTY:
+            self._ended.append({"took_s": now - report["began_at"], **report})
         record.has_reported |= is_current and state != INTERRUPTED
         if report["place"] == record.place:
             self._note_outcome(report, is_scheduled=is_current)
@@ -146,6 +150,7 @@ class BackupRuns:
             "last_at": record.last_at,
             "running": record.run.removeprefix("backup-") or self._other_running(),
             "alarm": self._alarm(),
+            "ended": list(self._ended),
         }
 
     # ------------------------------------------------------------ the schedule
@@ -214,6 +219,18 @@ class BackupRuns:
     def record_end(self, run: str, outcome: RunOutcome) -> None:
         """See `JobPolicy`. `outcome` matters only if the run has sent no final report."""
         record = self._record
+        if outcome.state != SUCCEEDED and not record.has_reported:
+            self._ended.append(
+                BackupUpdate(
+                    name=run.removeprefix("backup-"),
+                    place=record.place,
+                    state=outcome.state,
+                    error=outcome.reason or "it was stopped before it was complete",
+                    run=run,
+                    began_at=record.scheduled_at,
+                    took_s=self._wall_s() - record.scheduled_at,
+                )
+            )
         if outcome.state == INTERRUPTED and not record.has_reported:
             record.extra_at = self._wall_s()
         elif outcome.state == FAILED and not record.has_reported:

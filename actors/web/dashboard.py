@@ -15,7 +15,7 @@ import contextlib
 import logging
 import os
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -26,28 +26,30 @@ from ...cluster.admin.disk_use import ask_space
 from ...cluster.admin.explanation import Explanation
 from ...cluster.admin.item_places import Places, find_places
 from ...cluster.admin.tiers import Survey, survey
+from ...cluster.catalog.table_drop import require_table
+from ...cluster.client.explaining import explain_from_nodes
 from ...cluster.config.model import Config
 from ...cluster.connection.cluster_store import ClusterStore
 from ...cluster.dashboard import pages
 from ...cluster.dashboard.activity import activity
 from ...cluster.dashboard.backups import BackupLog
 from ...cluster.dashboard.charts import clock
-from ...cluster.dashboard.freshness import SurveySchedule, is_outdated
+from ...cluster.dashboard.freshness import Change, SurveySchedule, Writes, change_since
 from ...cluster.dashboard.history import SPANS_S, History, NodeLoad, node_loads
 from ...cluster.dashboard.jobs import jobs, next_job, next_sink
 from ...cluster.dashboard.tiers import tiers, totals
-from ...cluster.dashboard.timeline import NEWEST, newest, owner_of_form, shown_owner, timeline
+from ...cluster.dashboard.timeline import NEWEST, form_fields, newest, owner_of_form, timeline
 from ...cluster.errors import InvalidRequest, TimeTierError, TooLarge, Unavailable
 from ...cluster.http.gateway.tls import Certificate
 from ...cluster.keys import owner_bytes, table_bytes, timeline_key
-from ...cluster.large.explanation import explain_with_parts
-from ...cluster.logs.busiest import Busiest, Counts
+from ...cluster.logs.busiest import Busiest, Counts, calls_of_applications
 from ...cluster.logs.lines import Event
 from ...cluster.logs.writer import hide
-from ...cluster.node_names import ROUTER
+from ...cluster.node_names import ROUTER, tier_of
 from ...cluster.scripting.drive import drive
 from ...cluster.status.actors import ActorStatus
 from ...cluster.status.cluster import ClusterStatus
+from ...cluster.status.nodes import NodeStatus
 from ...cluster.status.scaling import BlockMoveStatus, BucketMoveStatus
 from ...cluster.status.summary import WORKS, headline
 from ...cluster.support.backoff import Backoff
@@ -80,6 +82,7 @@ _DISKS_EVERY_S = 60.0
 _LOOK_UP_S = 15.0
 _NEWEST_S = 5.0
 _EVENTS = 50
+_CLICK_S = 5.0  # how long a click waits for its survey; after that the page follows by itself
 _AGES_EVERY_S = 3_600.0  # how often the age of the data is measured for the metrics
 _AGES_RETRY_S = 300.0
 _AGES_ERROR = 0.25  # relative error; a few buckets are then enough, however much data there is
@@ -125,6 +128,7 @@ class Dashboard:
         self._survey: Survey | None = None
         self._survey_problem = ""
         self._survey_times = SurveySchedule()
+        self._writes = Writes()
         self._on_disk: dict[str, int] = {}  # bytes by node
         self._on_disk_at_s = 0.0
         self._surveying: asyncio.Task[None] | None = None
@@ -165,10 +169,12 @@ class Dashboard:
         """Record a progress report of a backup, see `BackupLog.take`. Raises InvalidRequest."""
         await asyncio.shield(self._place)
         try:
-            has_changed = self._backups.take(report, time.time())
+            await self._take_backups([report])
         except ValueError as error:
             raise InvalidRequest(str(error)) from None
-        if has_changed:
+
+    async def _take_backups(self, reports: Iterable[Mapping[str, object]]) -> None:
+        if sum(self._backups.take(report, time.time()) for report in reports):
             async with self._saving:
                 await asyncio.to_thread(self._save_backups, self._backups.to_json())
 
@@ -216,6 +222,7 @@ class Dashboard:
                 "/nodes": ("nodes.html", self._nodes),
                 "/timeline": ("timeline.html", self._timeline),
             },
+            {"/tiers": self._count_again},
         )
         host = config.dashboard.host
         tls = Certificate(config.dashboard, DASHBOARD).renewing_context()
@@ -258,12 +265,20 @@ class Dashboard:
                 self._rebalancing = await asyncio.to_thread(rebalancing_status, self._namespace)
             if has_router and topology.cold_growth is not None:
                 self._cold_rebalancing = await asyncio.to_thread(cold_rebalancing_status, self._namespace)
+            samples = await asyncio.to_thread(self._take_samples, found["nodes"])
+            direct_reads, writes = calls_of_applications(
+                samples[node] for node in samples if tier_of(node) == "storage"
+            )
+            self._writes.note(time.time(), writes)
+            self._busiest.add(time.monotonic(), samples.values())
             self._loads = node_loads(pages.actors_of(self._status), pages.actors_of(found))
             self._status, self._status_at_s, self._problem = found, time.time(), ""
-            self._history.add(self._status_at_s, found["nodes"])
+            self._history.add(self._status_at_s, found["nodes"], direct_reads)
             self._metrics.set_status(found, self._rebalancing, self._cold_rebalancing)
             await asyncio.to_thread(self._find_logs, pages.actors_of(found))
-            self._busiest.add(time.monotonic(), await asyncio.to_thread(self._take_samples, found["nodes"]))
+            if "backup" in found["router"]:
+                with contextlib.suppress(ValueError):  # the Router passes on any report, and the status counts more
+                    await self._take_backups(found["router"]["backup"].get("ended", ()))
         except Exception as error:  # the pages show any error beside the last known status
             self._problem = root_cause(error)
             self._metrics.drop_status()
@@ -290,15 +305,15 @@ class Dashboard:
             if self._ray and node.get("actor_id"):
                 self._logs[node["node"]] = f"{self._ray}/#/actors/{node['actor_id']}"
 
-    def _take_samples(self, nodes: Iterable[ActorStatus]) -> list[Counts]:
+    def _take_samples(self, nodes: Iterable[NodeStatus]) -> dict[str, Counts]:
         """Collect the sampled calls per timeline from the cache and storage nodes that respond."""
-        names = [node["node"] for node in nodes if node.get("tier") in ("cache", "storage")]
-        pending = [actor.take_sample.remote() for name in names if (actor := find_actor(name, self._namespace))]
-        taken = []
+        names = [node["node"] for node in nodes if node.get("tier") in ("cache", "storage") and "figures" in node]
+        pending = {name: actor.take_sample.remote() for name in names if (actor := find_actor(name, self._namespace))}
+        taken = {}
         deadline = time.monotonic() + _STATUS_TIMEOUT_S
-        for answer in pending:
+        for name, answer in pending.items():
             with contextlib.suppress(ray.exceptions.RayError):  # the status already shows such a node
-                taken.append(ray.get(answer, timeout=max(0.05, deadline - time.monotonic())))
+                taken[name] = ray.get(answer, timeout=max(0.05, deadline - time.monotonic()))
         return taken
 
     # ------------------------------------------------------------ pages
@@ -327,10 +342,13 @@ class Dashboard:
         }
 
     async def _overview(self, request: web.Request) -> dict[str, Any]:
-        self._refresh_survey()
-        now_s = time.time()
+        freshness, now_s = self._refresh_survey(), time.time()
         data = totals(self._survey, self._store.config.prices, self._store.view.routing.topology, now_s)
-        details = {"data": data, "waits": self._survey_problem, "next": next_job(self._status["router"], now_s)}
+        details = {
+            "data": data,
+            **freshness,
+            "next": next_job(self._status["router"], now_s, self._backups.latest(now_s)),
+        }
         return self._frame(
             request, {**pages.overview(self._status, self._history, self._span(request), now_s), **details}
         )
@@ -362,25 +380,32 @@ class Dashboard:
         return self._frame(request, {**content, "measured_s": measured_s})
 
     async def _tiers(self, request: web.Request) -> dict[str, Any]:
-        self._refresh_survey()
+        freshness = self._refresh_survey()
         content = tiers(self._survey, self._store.config.prices, self._store.view.routing.topology, time.time())
         router = self._status["router"]
         runs = [run for run in router.get("runs", []) if run.get("ended_at")]
         sink = {"next": next_sink(router, time.time()), "last_run": runs[-1] if runs else None}
-        return self._frame(request, {**content, **sink, "waits": self._survey_problem})
+        return self._frame(request, {**content, **sink, **freshness})
 
-    def _refresh_survey(self) -> None:
-        """Start measuring the tiers, unless the last measurement is recent."""
-        is_idle = self._surveying is None or self._surveying.done()
-        if is_idle and self._survey_times.is_due(time.monotonic(), outdated=self._is_outdated()):
+    def _refresh_survey(self) -> dict[str, Any]:
+        """Start measuring the tiers if that is due. Return what pages say about the last measurement."""
+        change = Change(is_over=True)
+        if self._survey is not None:
+            on_disk = self._on_disk if self._on_disk_at_s * 1e6 > self._survey.disks_at_us else {}
+            change = change_since(self._survey, self._status["router"].get("runs", []), self._writes, on_disk)
+        if self._survey_times.is_due(time.monotonic(), soon=change.is_over):
+            self._begin_survey()
+        is_counting = self._surveying is not None and not self._surveying.done()
+        return {"outdated": change.text, "is_counting": is_counting, "waits": self._survey_problem}
+
+    def _begin_survey(self) -> asyncio.Task[None]:
+        """Return the survey that runs, or else a new one: there is only one at a time."""
+        if self._surveying is None or self._surveying.done():
             self._surveying = self.tasks.spawn("survey", self._measure())
+        return self._surveying
 
-    def _is_outdated(self) -> bool:
-        if self._survey is None:
-            return True
-        ended_s = max((run.get("ended_at") or 0.0 for run in self._status["router"].get("runs", [])), default=0.0)
-        is_newer = self._on_disk_at_s * 1e6 > self._survey.disks_at_us
-        return is_outdated(self._survey, ended_s, self._on_disk if is_newer else {})
+    async def _count_again(self) -> None:
+        await asyncio.wait([self._begin_survey()], timeout=_CLICK_S)
 
     async def _measure(self) -> None:
         began_s = time.monotonic()
@@ -396,12 +421,12 @@ class Dashboard:
         table, typed, exact = (request.query.get(name, "") for name in ("table", "owner", "exact"))
         known = {*self._store.config.tables, *(found.table for found in (self._survey.tables if self._survey else ()))}
         content: dict[str, Any] = {"table": table, "owner": typed, "tables": sorted(known)}
+        content["is_hex"] = is_hex = "hex" in request.query
         content["next"] = next_sink(self._status["router"], time.time())
         if table and typed:
             try:
-                owner = owner_bytes(owner_of_form(typed, exact))
-                if shown_owner(owner).encode() != owner:
-                    content |= {"owner": shown_owner(owner), "exact": owner.hex()}
+                owner = owner_bytes(owner_of_form(typed, exact, is_hex=is_hex))
+                content |= {**form_fields(owner), "is_hex": False}
                 table_bytes(table)
                 content |= await self._look_up(table, owner)
             except TimeTierError as error:
@@ -412,7 +437,7 @@ class Dashboard:
         now_us, view, carrier = time.time_ns() // 1_000, self._store.view, self._store.carrier
         try:
             async with asyncio.timeout(_LOOK_UP_S), self._looking_up:
-                found = await drive(explain_with_parts(view, table, owner, None, None, now_us=now_us), carrier)
+                found = await self._explain(table, owner)
         except TimeoutError:
             raise Unavailable(f"no answer within {_LOOK_UP_S:.0f} s") from None
         items, problem = await self._newest(found)
@@ -421,7 +446,15 @@ class Dashboard:
             async with asyncio.timeout(_LOOK_UP_S), self._looking_up:
                 places = await drive(find_places(view, found, items), carrier)
         shown = {"newest": newest(items, found.per_second, places), "newest_problem": problem}
-        return timeline(found, now_us, places) | shown
+        return timeline(found, now_us, places, has_times=view.routing.policy(table).has_times) | shown
+
+    async def _explain(self, table: str, owner: bytes) -> Explanation:
+        try:
+            return await explain_from_nodes(self._store, table, owner)
+        except InvalidRequest:
+            with contextlib.suppress(Unavailable):  # if the table is mistyped, its error names the similar ones
+                await drive(require_table(self._store.view, table), self._store.carrier)
+            raise
 
     async def _newest(self, found: Explanation) -> tuple[Sequence[Item], str]:
         """Return the newest items, or else why they can't be read."""

@@ -35,6 +35,8 @@ class DashboardAccess:
         # Browsers send a cookie to all ports of a host, so each dashboard needs a name of its own.
         self.cookie = f"timetier_{self._derive(b'name')[:12]}"
         self.session = self._derive(b"session")
+        # Forms carry it. A page on another port of this host can make a browser send the cookie, but can't read this.
+        self.form_key = self._derive(b"form")
         self._codes: TTLCache[str, bool] = TTLCache(MOST_CODES, CODE_S)
 
     def _derive(self, purpose: bytes) -> str:
@@ -53,6 +55,10 @@ class DashboardAccess:
     def is_token(self, given: str) -> bool:
         """Return whether this is the token."""
         return _equal(given.strip(), self.token)
+
+    def is_form_key(self, given: object) -> bool:
+        """Return whether a form is one of our own pages'."""
+        return isinstance(given, str) and _equal(given, self.form_key)
 
     def admits(self, cookies: Mapping[str, str], authorization: str) -> bool:
         """Return whether a request with these cookies and this header `Authorization` may read pages."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 from urllib.parse import urlencode
 
@@ -26,16 +26,23 @@ _MAX_BODY_BYTES = 4_096
 _TYPES = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 
 Content = Callable[[web.Request], Awaitable[dict[str, Any]]]
+Action = Callable[[], Awaitable[None]]
 
 logger = logging.getLogger(__name__)
 
 
 class DashboardSite:
-    """Serves pages. `pages`: for each address, the template and the function that returns its content."""
+    """Serves pages. `pages`: for each address, the template and the function that returns its content.
 
-    def __init__(self, token: str, pages: dict[str, tuple[str, Content]]) -> None:
+    `actions`: by the address of a page, what its form does.
+    """
+
+    def __init__(
+        self, token: str, pages: dict[str, tuple[str, Content]], actions: Mapping[str, Action] | None = None
+    ) -> None:
         self.access = DashboardAccess(token)
         self._pages = pages
+        self._actions = actions or {}
         self._renderer = Renderer()
         self._files = {path.name: (path.read_bytes(), _TYPES[path.suffix]) for path in STATIC.iterdir()}
         self._runner: web.AppRunner | None = None
@@ -46,7 +53,7 @@ class DashboardSite:
         application.router.add_get("/static/{name}", self._static)
         for address in self._pages:
             application.router.add_get(address, self._page)
-            application.router.add_post(address, self._submit_token)  # the form stands in for the page
+            application.router.add_post(address, self._submit)
         self._runner = web.AppRunner(application, access_log=None, handle_signals=False)
         await self._runner.setup()
         try:
@@ -71,7 +78,7 @@ class DashboardSite:
 
     async def _page(self, request: web.Request) -> web.Response:
         access, query = self.access, request.query
-        is_admitted = access.admits(request.cookies, request.headers.get("Authorization", ""))
+        is_admitted = self._admits(request)
         if any(name in query for name in _CREDENTIALS):
             if access.spend(query.get("login", "")) or access.is_token(query.get("token", "")) or is_admitted:
                 return self._log_in(request)
@@ -81,13 +88,23 @@ class DashboardSite:
             return self._ask(request, from_elsewhere=request.headers.get("Sec-Fetch-Site") == "cross-site")
         template, content = self._pages[request.path]
         try:
-            return self._html(self._renderer.render(template, await content(request)))
+            return self._html(self._renderer.render(template, {**await content(request), "form_key": access.form_key}))
         except Exception:
             logger.exception("the page %s can't be shown", request.path)
             return self._html(_FAILED, 500)
 
-    async def _submit_token(self, request: web.Request) -> web.Response:
-        given = (await request.post()).get("token")
+    def _admits(self, request: web.Request) -> bool:
+        return self.access.admits(request.cookies, request.headers.get("Authorization", ""))
+
+    async def _submit(self, request: web.Request) -> web.Response:
+        """Take the form of a page, or that for the token, which stands in for any page."""
+        form = await request.post()
+        if "key" in form and (action := self._actions.get(request.path)):
+            if not self._admits(request) or not self.access.is_form_key(form["key"]):
+                return self._ask(request)
+            await action()
+            return _back_to_page(request)
+        given = form.get("token")
         if not isinstance(given, str) or not self.access.is_token(given):
             return self._ask(request, wrong=True)
         return self._log_in(request)
@@ -96,7 +113,7 @@ class DashboardSite:
         return self._html(self._renderer.render("token.html", {**why, "address": _own_address(request)}), 403)
 
     def _log_in(self, request: web.Request) -> web.Response:
-        response = web.Response(status=303, headers={**_HEADERS, "Location": _own_address(request)})
+        response = _back_to_page(request)
         response.set_cookie(
             self.access.cookie, self.access.session, secure=request.secure, httponly=True, samesite="Strict"
         )
@@ -105,6 +122,10 @@ class DashboardSite:
     @staticmethod
     def _html(text: str, status: int = 200) -> web.Response:
         return web.Response(text=text, status=status, content_type="text/html", headers=_HEADERS)
+
+
+def _back_to_page(request: web.Request) -> web.Response:
+    return web.Response(status=303, headers={**_HEADERS, "Location": _own_address(request)})
 
 
 def _own_address(request: web.Request) -> str:

@@ -39,6 +39,7 @@ from ..scripting.replicas import Patience, Query, ask_any, replicas_of
 from ..scripting.stored_tables import stored_tables
 from ..scripting.view import View
 from ..timelines.ages import BINS, add_to, buckets_at_once, edges_of, youngest_first
+from ..timelines.heads import MANIFEST_TIMESTAMP
 from .disk_use import DiskUse, ask_space, cold_use, disk_use, storage_groups
 from .object_requests import Requests, ask_requests
 
@@ -202,7 +203,7 @@ class _Surveyor:
             yield from self._memory(tiers, edges)
             if parts_table(name) in stored:
                 parts = TableTiers(parts_table(name), policy.per_second, self.topology.buckets)
-                yield from self._sample(parts, edges, old_before)
+                yield from self._sample(parts, edges, old_before, first=MANIFEST_TIMESTAMP + 1)
                 _add_parts(tiers, parts)
             self.found.tables.append(tiers)
         yield from self._reads()
@@ -245,10 +246,13 @@ class _Surveyor:
 
     # ------------------------------------------------------------ storage and cold
 
-    def _sample(self, tiers: TableTiers, edges: list[int], old_before: int) -> Script[None]:
-        """Ask for more and more buckets, until the error is small enough. `old_before` splits one bin meanwhile."""
+    def _sample(self, tiers: TableTiers, edges: list[int], old_before: int, first: int = MIN_TIMESTAMP) -> Script[None]:
+        """Ask for more and more buckets, until the error is small enough. `old_before` splits one bin meanwhile.
+
+        Rows below the timestamp `first` are bookkeeping: they have no age, and count only for the use of disks.
+        """
         split = bisect_right(edges, old_before)
-        edges = [*edges[:split], old_before, *edges[split:]]
+        edges = [max(first, edge) for edge in (first, *edges[:split], old_before, *edges[split:])]
         sums = _Sums(tiers.per_second, math.inf if self.found.exact else MAX_ROWS)
         wanted = tiers.buckets if self.found.exact else min(FIRST_SAMPLE, tiers.buckets)
         max_buckets = tiers.buckets if self.found.exact else min(MAX_SAMPLE, tiers.buckets)
@@ -264,8 +268,9 @@ class _Surveyor:
         tiers.factor = tiers.buckets / sums.asked
         storage, cold = (relative_error(figures, tiers.buckets) for figures in sums.error_figures())
         tiers.storage_error, tiers.cold_error = storage, cold
-        tiers.old_items, tiers.old_bytes = (round(sum(one[: split + 1]) * tiers.factor) for one in sums.by_bin[:2])
-        for name, finer in zip(_COLUMNS, sums.by_bin, strict=True):
+        aged = [column[1:] for column in sums.by_bin]
+        tiers.old_items, tiers.old_bytes = (round(sum(one[: split + 1]) * tiers.factor) for one in aged[:2])
+        for name, finer in zip(_COLUMNS, aged, strict=True):
             by_bin = [*finer[:split], finer[split] + finer[split + 1], *finer[split + 2 :]]
             setattr(tiers, name, [round(figure * tiers.factor) for figure in youngest_first(by_bin)])
         sizes = sums.sizes
@@ -381,7 +386,7 @@ class _Sums:
         self.per_second = per_second
         self.sizes = BucketSizes()
         self._max_rows = max_rows
-        self.by_bin = [[0] * (BINS + 1) for _ in _COLUMNS]  # one is split at `cold_after`
+        self.by_bin = [[0] * (BINS + 2) for _ in _COLUMNS]  # one is without age, one split at `cold_after`
         self._storage: dict[int, int] = {}
         self._cold: dict[int, int] = {}
 

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import logging
 import os
+import re
 import socket
 import ssl
 from pathlib import Path
@@ -15,7 +16,18 @@ from typing import Any
 import msgspec
 
 from ..errors import InvalidRequest, ProtocolError
-from ..messages import MAX_FRAME_BYTES, Failure, Message, decode, encode, failure
+from ..messages import (
+    CORRUPT,
+    MAX_FRAME_BYTES,
+    QUARANTINED,
+    UNAVAILABLE,
+    UNKNOWN,
+    Failure,
+    Message,
+    decode,
+    encode,
+    failure,
+)
 from ..placement.address import Address
 from ..support.admission import overloaded
 from ..support.counters import Counters
@@ -42,6 +54,7 @@ _ACCEPT_BATCH = 128  # connections accepted in one turn of the loop
 _TLS_BUFFER_BYTES = 256 << 10
 _BIND_ATTEMPTS = 10
 _FAILED = (Exception, Failure)
+_FAILED_OUTCOME = re.compile(b"[%b]" % re.escape(bytes((UNAVAILABLE, UNKNOWN, CORRUPT, QUARANTINED))))
 
 logger = logging.getLogger(__name__)
 
@@ -411,6 +424,7 @@ class ServerConnection(FrameConnection):
         if call.kind is not None:
             took_s = perf_counter() - call.began
             failed = isinstance(answer, _FAILED) or bool(getattr(answer, "damages", None))  # as of cold blocks
+            failed = failed or _FAILED_OUTCOME.search(getattr(answer, "outcomes", b"")) is not None
             self._server.latencies.add(call.kind, took_s, failed=failed, request=call.request)
         call.request = None  # a timer may keep the reply for long
         try:

@@ -10,6 +10,7 @@ from ..keys import table_bytes
 from ..large.explanation import explain_with_parts
 from ..scripting.drive import drive
 from ..transport.read_requests import ReadQueries
+from ..transport.reads_and_writes import read_pages
 from .arguments import timeline_of
 from .lookalikes import escaped_owner, lookalikes
 from .store_interface import TableStore
@@ -17,6 +18,14 @@ from .store_interface import TableStore
 
 async def explain(store: TableStore, table: str, owner: bytes, at: int | None, item_id: bytes | None) -> Explanation:
     """See `AsyncTable.explain`."""
+    found = await explain_from_nodes(store, table, owner, at, item_id)
+    return replace(found, next_sink=await store.sink_outlook())
+
+
+async def explain_from_nodes(
+    store: TableStore, table: str, owner: bytes, at: int | None = None, item_id: bytes | None = None
+) -> Explanation:
+    """Like `explain`, without asking the Router for `next_sink`."""
     script = explain_with_parts(store.view, table, owner, at, item_id, now_us=int(store.view.wall_s() * 1e6))
     try:
         found = await drive(script, store.carrier)
@@ -28,7 +37,7 @@ async def explain(store: TableStore, table: str, owner: bytes, at: int | None, i
             f"{error.message}. But {others} has items, and looks the same as {escaped_owner(owner)}"
         ) from None
     alike = await _lookalikes(store, table, owner) if found.proven else []  # without a majority it would time out
-    return replace(found, next_sink=await store.sink_outlook(), lookalikes=alike)
+    return replace(found, lookalikes=alike)
 
 
 async def _lookalikes(store: TableStore, table: str, owner: bytes) -> list[str]:
@@ -37,8 +46,9 @@ async def _lookalikes(store: TableStore, table: str, owner: bytes) -> list[str]:
     if not names:  # all would be too long
         return []
     timelines = [timeline_of(table_bytes(table), name, store.buckets) for name in names]
-    try:
-        pages = await store.read_all_pages(ReadQueries(timelines, [b""] * len(names), [1] * len(names)))
+    queries, view = ReadQueries(timelines, [b""] * len(names), [1] * len(names)), store.view
+    try:  # as the cluster's own reads, or each of these names would count as a busy timeline
+        pages = await drive(read_pages(view, queries, view.settings.timeout_s, own=True, values=False), store.carrier)
     except TimeTierError:
         return []  # a hint is not worth an error
     return [escaped_owner(name) for name, items in zip(names, pages.items, strict=True) if items]

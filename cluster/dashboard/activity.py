@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any
-from urllib.parse import urlencode
 
-from ..keys import is_internal
 from ..logs.busiest import Busiest
 from ..status.nodes import NodeStatus
 from .charts import milliseconds, rate
 from .texts import readable
+from .timeline import link_to, shown_owner
 
 _SLOWEST = 10
 
@@ -18,17 +17,21 @@ _SLOWEST = 10
 def activity(nodes: Sequence[NodeStatus], busiest: Busiest) -> dict[str, Any]:
     """Return the busiest timelines and the slowest calls. `nodes`: the status of each node."""
     rows = busiest.rows()
-    most = max((row["reads_per_s"] + row["writes_per_s"] for row in rows), default=1.0)
+    most = max((row["reads_now"] + row["writes_now"] for row in rows), default=0.0) or 1.0
     calls = [(node["node"], call) for node in nodes for call in node.get("slow_calls", ())]
     calls.sort(key=lambda pair: -pair[1]["seconds"])
     return {
         "period_s": busiest.period_s,
+        "recent_s": busiest.recent_s,
         "busiest": [
             {
-                **_named(row["table"], row["owner"]),
-                "reads": rate(row["reads_per_s"]),
-                "writes": rate(row["writes_per_s"]),
-                "share": (row["reads_per_s"] + row["writes_per_s"]) / most,
+                "table": row["table"],
+                "owner": shown_owner(row["owner"]),
+                "link": link_to(row["table"], row["owner"]),
+                "reads": rate(row["reads_now"]),
+                "writes": rate(row["writes_now"]),
+                "average": rate(row["reads_per_s"] + row["writes_per_s"]),
+                "share": (row["reads_now"] + row["writes_now"]) / most,
             }
             for row in rows
         ],
@@ -36,17 +39,10 @@ def activity(nodes: Sequence[NodeStatus], busiest: Busiest) -> dict[str, Any]:
             {
                 **call,
                 "node": node,
-                **_named(call["table"], call["owner"].encode(errors="backslashreplace")),
+                "owner": readable(call["owner"]),
+                "link": link_to(call["table"], bytes.fromhex(call.get("owner_hex", ""))),
                 "took": milliseconds(call["seconds"]),
             }
             for node, call in calls[:_SLOWEST]
         ],
     }
-
-
-def _named(table: str, owner: bytes) -> dict[str, str]:
-    """Return the names of a timeline, and the `link` that looks it up; "" if that is not possible."""
-    text = owner.decode(errors="backslashreplace")
-    can_link = table and owner and not is_internal(table) and text.encode() == owner
-    link = f"timeline?{urlencode({'table': table, 'owner': text})}" if can_link else ""
-    return {"table": table, "owner": readable(text), "link": link}

@@ -1,19 +1,20 @@
-"""The last backups, from the reports of the programs that take them: no node knows of a backup as a whole."""
+"""The last backups, from the reports of the programs that take them, and from the Router, which sees them die."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from operator import itemgetter
 from typing import Any, cast
 
-from ..status.backups import BackupFacts, LoggedBackup
+from ..status.backups import KEPT_BACKUPS, BackupFacts, LoggedBackup
 from ..status.job_states import FAILED, INTERRUPTED, RUNNING, SUCCEEDED
 
 _SILENT_S = 60.0
-_KEPT = 10
+_SILENCE = "its process has stopped reporting: it was killed, hangs, or can't reach the cluster"
 _LONGEST_TEXT = 1_000
 _TEXTS = ("name", "place", "state", "error")
-_FIGURES = ("done", "total", "most_items", "bytes")
+_FIGURES = {"done": int, "total": int, "most_items": int, "bytes": int, "took_s": float}
 
 
 class BackupLog:
@@ -39,22 +40,31 @@ class BackupLog:
         checked, began_at = _checked(report), report.get("began_at")
         if not isinstance(began_at, float):
             raise ValueError(f"began_at={began_at!r} is not a float")
-        key = checked["name"], checked["place"], began_at
-        backup = next((one for one in self._backups if (one["name"], one["place"], one["began_at"]) == key), None)
-        if backup is None:
-            backup = cast(LoggedBackup, {"began_at": began_at, "started_at": now_s, "state": ""})  # completed below
-            self._backups = [*self._backups, backup][-_KEPT:]
-        elif backup["state"] != RUNNING:
-            return False  # its last report has overtaken this one
-        has_changed = checked["state"] != backup["state"]
-        ended_at = None if checked["state"] == RUNNING else now_s
-        backup.update(cast(LoggedBackup, {**checked, "told_at": now_s, "ended_at": ended_at}))
-        return has_changed
+        known = self._find(checked, None if report.get("run") else began_at)  # a scheduled one has a name of its own
+        if known and known["state"] != RUNNING and (known["state"] == SUCCEEDED or checked["state"] != SUCCEEDED):
+            return False  # this report is late. But the Router may have given up a backup that then succeeds
+        began_at = known["began_at"] if known else began_at
+        took_s = checked.setdefault("took_s", max(0.0, now_s - began_at))
+        times = {"began_at": began_at, "started_at": began_at, "told_at": now_s}
+        ended_at = None if checked["state"] == RUNNING else began_at + took_s
+        backup = cast(LoggedBackup, {**checked, **times, "ended_at": ended_at})
+        others = [one for one in self._backups if one is not known]
+        self._backups = sorted([*others, backup], key=itemgetter("began_at"))[-KEPT_BACKUPS:]
+        return backup in self._backups and not (known and known["state"] == backup["state"])
+
+    def _find(self, report: BackupFacts, began_at: float | None) -> LoggedBackup | None:
+        for one in self._backups:
+            if (one["name"], one["place"]) == (report["name"], report["place"]) and began_at in (None, one["began_at"]):
+                return one
+        return None
 
     def latest(self, now_s: float) -> list[LoggedBackup]:
-        """Return the backups, newest first. A backup that has not reported for a minute is shown as interrupted."""
+        """Return the backups, newest first. A backup that has not reported for a minute is interrupted.
+
+        It has no `ended_at`, since it may have run for longer than it has reported.
+        """
         return [
-            {**one, "state": INTERRUPTED, "ended_at": one["told_at"]}
+            {**one, "state": INTERRUPTED, "error": _SILENCE}
             if one["state"] == RUNNING and now_s - one["told_at"] > _SILENT_S
             else one.copy()
             for one in reversed(self._backups)
@@ -62,12 +72,13 @@ class BackupLog:
 
 
 def _loaded(stored: Mapping[str, Any]) -> LoggedBackup:
-    ended = stored["ended_at"]
+    ended, told_at = stored["ended_at"], float(stored["told_at"])
+    began_at = float(stored.get("began_at", stored["started_at"]))
     return {
-        **_checked(stored),
-        "began_at": float(stored.get("began_at", stored["started_at"])),
-        "told_at": float(stored["told_at"]),
-        "started_at": float(stored["started_at"]),
+        **_checked({"took_s": max(0.0, told_at - began_at), **stored}),  # lists of release 0.9 lack it
+        "began_at": began_at,
+        "told_at": told_at,
+        "started_at": began_at,
         "ended_at": None if ended is None else float(ended),
     }
 
@@ -76,7 +87,7 @@ def _checked(report: Mapping[str, object]) -> BackupFacts:
     """Return the known fields of a report. Raises ValueError if one has another type, or there is no name or state."""
     checked: dict[str, object] = {}
     for name in (*_TEXTS, *(figure for figure in _FIGURES if figure in report)):
-        kind = str if name in _TEXTS else int
+        kind = _FIGURES.get(name, str)
         value = report.get(name, kind())
         if not isinstance(value, kind):
             raise ValueError(f"{name}={value!r} is not a {kind.__name__}")

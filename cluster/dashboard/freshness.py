@@ -1,31 +1,57 @@
-"""When the dashboard surveys the tiers again (*pure*)."""
+"""Whether the dashboard's survey of the tiers is outdated, and when it takes the next one (*pure*)."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from ..admin.tiers import Survey
+from ..status.job_states import ENDED
+from ..status.sink_runs import SinkRun
 
 _EVERY_S = 60.0
 _SHARE = 1 / 500  # of the time goes to slow surveys: far less than 1 %, which would show in p99
-_OUTDATED_EVERY_S = 10.0
-_OUTDATED_SHARE = 1 / 20
+_SOON_S = 10.0
+_SOON_SHARE = 1 / 5
 _DRIFT = 0.1
 
 
-def is_outdated(survey: Survey, sink_ended_s: float, on_disk: Mapping[str, int]) -> bool:
-    """Return whether a sink run has ended since the survey began, or a tier's size has changed by a tenth.
+class Change(NamedTuple):
+    """What has outdated a survey, in words; "" if nothing has. `is_over`: a new survey would stay right."""
 
-    `sink_ended_s`: seconds since 1970. `on_disk`: bytes by node, measured after the survey.
-    """
-    if sink_ended_s * 1e6 > survey.asked_at_us:
-        return True
+    text: str = ""
+    is_over: bool = False
+
+
+class Writes:
+    """When applications last wrote or deleted, from periodic reports. Times are seconds since 1970."""
+
+    def __init__(self) -> None:
+        self.last_s = -math.inf
+        self.go_on = False
+
+    def note(self, now_s: float, count: int) -> None:
+        """Record the writes since the last report."""
+        self.go_on = count > 0
+        if count:
+            self.last_s = now_s
+
+
+def change_since(survey: Survey, runs: Sequence[SinkRun], writes: Writes, on_disk: Mapping[str, int]) -> Change:
+    """Return what has changed since a survey began. `on_disk`: bytes by node, measured after the survey."""
+    began_s = survey.asked_at_us / 1e6
+    if any((run.get("ended_at") or 0.0) > began_s for run in runs):
+        return Change("the sink has run since", is_over=True)
     for use in (survey.storage, survey.cold, survey.objects):
         then, now = sum(use.nodes.values()), sum(on_disk.get(node, nbytes) for node, nbytes in use.nodes.items())
         if abs(now - then) > _DRIFT * then:
-            return True
-    return False
+            return Change("the disks have filled or emptied since", is_over=True)
+    if writes.last_s > began_s:
+        return Change("items were written or deleted since", is_over=not writes.go_on)
+    if any(run["state"] not in ENDED for run in runs):
+        return Change("the sink is at work")
+    return Change()
 
 
 class SurveySchedule:
@@ -39,7 +65,7 @@ class SurveySchedule:
         """Record a survey, successful or not."""
         self._ended_s, self._took_s = ended_s, ended_s - began_s
 
-    def is_due(self, now_s: float, *, outdated: bool) -> bool:
-        """Return whether the next one may begin."""
-        every_s, share = (_OUTDATED_EVERY_S, _OUTDATED_SHARE) if outdated else (_EVERY_S, _SHARE)
+    def is_due(self, now_s: float, *, soon: bool) -> bool:
+        """Return whether the next one may begin. `soon`: after a change that is over, unlike a steady load."""
+        every_s, share = (_SOON_S, _SOON_SHARE) if soon else (_EVERY_S, _SHARE)
         return now_s - self._ended_s >= max(every_s, self._took_s / share)

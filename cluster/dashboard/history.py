@@ -52,6 +52,7 @@ class Totals:
 class Point:
     """What the cluster did between two reports, up to `at_s` (seconds since 1970). Latencies are in seconds.
 
+    Reads and writes are calls that succeeded; errors are attempts, which clients repeat.
     Items are counted in all calls. `messages`: from cache nodes to the storage tier. `blocks_read`: cold ones.
     """
 
@@ -105,13 +106,17 @@ class History:
         self._seen: dict[str, Totals] = {}  # of each node, at its uptime
         self._kept = {span: deque[Totals](maxlen=int(SPANS_S[span] / _STEPS_S[span]) + 1) for span in SPANS_S}
 
-    def add(self, at_s: float, nodes: Iterable[NodeStatus]) -> None:
-        """Add a report. `nodes`: the status of each node; `at_s`: seconds since 1970."""
+    def add(self, at_s: float, nodes: Iterable[NodeStatus], direct_reads: int = 0) -> None:
+        """Add a report. `nodes`: the status of each node; `at_s`: seconds since 1970.
+
+        `direct_reads`: what applications have read from storage nodes since the last one, for lack of a cache node.
+        """
         serving = [node for node in nodes if tier_of(node["node"]) in _FIGURES]
         reporting = [node for node in serving if "figures" in node]
         for node in reporting:
             self._add_node(node, max(0.0, at_s - self._now.at_s))
         self._now.at_s = at_s
+        self._now.figures["direct_reads"] = self._now.figures.get("direct_reads", 0.0) + direct_reads
         self._now.figures["cache_nodes"] = sum(node.get("tier") == "cache" for node in reporting)
         self._now.figures["silent"] = len(serving) - len(reporting)
         self._now.figures["reports"] = self._now.figures.get("reports", 0.0) + len(reporting)
@@ -164,14 +169,15 @@ def _point(before: Totals, after: Totals) -> Point:
         return counts if known is None else [a - b for a, b in zip(counts, known, strict=True)]
 
     reads, writes = bins("reads"), bins("writes")
-    looked_up = increase("hits") + increase("misses")
+    misses = increase("misses") + increase("direct_reads")
+    looked_up = increase("hits") + misses
     messages = max(0.0, increase("messages") - increase("blocks_read"))  # the others go to cold nodes
     return Point(
         at_s=after.at_s,
-        reads_per_s=sum(reads) / seconds,
-        writes_per_s=sum(writes) / seconds,
+        reads_per_s=max(0.0, sum(reads) - increase("failed_reads")) / seconds,
+        writes_per_s=max(0.0, sum(writes) - increase("failed_writes")) / seconds,
         errors_per_s=(increase("failed_reads") + increase("failed_writes")) / seconds,
-        items_read_per_s=increase("items_read") / seconds,
+        items_read_per_s=(increase("items_read") + increase("direct_reads")) / seconds,
         items_written_per_s=increase("items_written") / seconds,
         read_p50_s=quantile_s(reads, 0.5),
         read_p99_s=quantile_s(reads, 0.99),
@@ -179,7 +185,7 @@ def _point(before: Totals, after: Totals) -> Point:
         write_p99_s=quantile_s(writes, 0.99),
         hit_share=(increase("hits") - increase("disk_hits")) / looked_up if looked_up else None,
         disk_share=increase("disk_hits") / looked_up if looked_up else None,
-        miss_share=increase("misses") / looked_up if looked_up else None,
+        miss_share=misses / looked_up if looked_up else None,
         messages_per_s=messages / seconds,
         reads_per_message=increase("items_read") / messages if messages else None,
         blocks_read_per_s=increase("blocks_read") / seconds,

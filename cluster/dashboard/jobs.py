@@ -9,7 +9,7 @@ from typing import Any
 from ..status.backups import LoggedBackup
 from ..status.cluster import ClusterStatus
 from ..status.consumers import lag_text
-from ..status.job_states import ENDED
+from ..status.job_states import ENDED, INTERRUPTED, RUNNING
 from ..status.nodes import NodeStatus
 from ..status.router import RouterStatus
 from ..status.scaling import BlockMoveStatus, BucketMoveStatus
@@ -36,7 +36,7 @@ def jobs(
     return {
         "knows_runs": "runs" in router,
         "next": next_sink(router, now_s),
-        "next_backup": _next_backup(router, now_s),
+        "next_backup": _next_backup(router, backups, now_s),
         "runs": [_run(run, now_s) for run in reversed(router.get("runs", []))],
         "backups": [_backup(backup, now_s) for backup in backups],
         "consumers": [{**lag, "text": lag_text(lag, duration)} for lag in router.get("consumers", [])],
@@ -51,9 +51,9 @@ def jobs(
     }
 
 
-def next_job(router: RouterStatus, now_s: float) -> dict[str, Any]:
+def next_job(router: RouterStatus, now_s: float, backups: Sequence[LoggedBackup] = ()) -> dict[str, Any]:
     """Return the job that is at work, or else the one that is due first, in the form of `next_sink`."""
-    candidates = filter(None, (next_sink(router, now_s), _next_backup(router, now_s)))
+    candidates = filter(None, (next_sink(router, now_s), _next_backup(router, backups, now_s)))
     return min(candidates, key=lambda job: job.get("at", math.inf))
 
 
@@ -72,10 +72,13 @@ def next_sink(router: RouterStatus, now_s: float) -> dict[str, Any]:
     return {"value": "The sink runs by hand", "more": "`timetier sink` starts it, or set `sink.cron` or `sink.every`"}
 
 
-def _next_backup(router: RouterStatus, now_s: float) -> dict[str, Any] | None:
+def _next_backup(router: RouterStatus, backups: Sequence[LoggedBackup], now_s: float) -> dict[str, Any] | None:
     backup = router.get("backup")
-    if backup and backup["running"]:
-        return {"value": "A backup is at work", "more": backup["running"], "at": -math.inf}
+    running = [one["name"] for one in backups if one["state"] == RUNNING]
+    if backup and backup["running"] and all(one["name"] != backup["running"] for one in backups):
+        running.append(backup["running"])  # it has not reported yet
+    if running:
+        return {"value": "A backup is at work", "more": running[0], "at": -math.inf}
     if backup and backup["schedule"]:
         return _scheduled("A backup", backup["schedule"], backup["next_at"], now_s)
     return None
@@ -92,7 +95,7 @@ def _scheduled(job: str, schedule: str, at_s: float | None, now_s: float) -> dic
     }
 
 
-def _seconds(job: SinkRun | LoggedBackup, now_s: float) -> str:
+def _seconds(job: SinkRun, now_s: float) -> str:
     """Return how long a job took, or has taken so far."""
     began, ended = job.get("started_at"), job.get("ended_at")
     return "" if not began else formatting.duration(max(0.0, (ended or now_s) - began))
@@ -109,7 +112,12 @@ def _run(run: SinkRun, now_s: float) -> dict[str, Any]:
 
 
 def _backup(backup: LoggedBackup, now_s: float) -> dict[str, Any]:
-    return {**backup, "took": _seconds(backup, now_s)}
+    took_s = backup.get("took_s", 0.0) + (now_s - backup["told_at"] if backup["state"] == RUNNING else 0.0)
+    took = duration(took_s) if took_s >= 10 else formatting.seconds(round(took_s, 2))
+    if backup["state"] == INTERRUPTED and backup["ended_at"] is None:
+        took = f"at least {took}" if took_s >= 1 else "unknown"
+    place, mark, query = backup["place"].partition("?") if "://" in backup["place"] else (backup["place"], "", "")
+    return {**backup, "took": took, "address": f"{place.rstrip('/')}/{backup['name']}{mark}{query}"}
 
 
 def _scrub(node: NodeStatus) -> dict[str, Any]:

@@ -73,7 +73,7 @@ def _work_now(history: History) -> list[dict[str, str]]:
     return [
         {"name": "Reads", "value": rate(last.reads_per_s), "more": _quantiles(last.read_p50_s, last.read_p99_s)},
         {"name": "Writes", "value": rate(last.writes_per_s), "more": _quantiles(last.write_p50_s, last.write_p99_s)},
-        {"name": "Errors", "value": rate(last.errors_per_s), "more": "calls that failed"},
+        {"name": "Errors", "value": rate(last.errors_per_s), "more": "attempts that failed"},
     ]
 
 

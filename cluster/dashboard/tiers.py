@@ -123,6 +123,7 @@ def _sinking(tiers: TableTiers, topology: Topology, data: list[int]) -> dict[str
     last = min(bisect_left(limits_s, after_s), len(limits_s) - 1)
     young_items, young_bytes = sum(tiers.storage_items) - tiers.old_items, sum(tiers.storage_bytes) - tiers.old_bytes
     return {
+        "has_times": policy is None or policy.has_times,
         "cold_after": formatting.duration(after_s),
         "ripe": (tiers.old_items, formatting.size(tiers.old_bytes)),
         "young": (max(0, young_items), formatting.size(max(0, young_bytes))),  # a sample's figures are rounded

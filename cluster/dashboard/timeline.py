@@ -5,9 +5,11 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Sequence
 from typing import Any
+from urllib.parse import urlencode
 
 from ..admin.explanation import AGREES, UNKNOWN, Explanation
 from ..admin.item_places import Places
+from ..errors import InvalidRequest
 from ..support import formatting
 from ..timelines.chunks import is_whole
 from ..timelines.heads import length_of
@@ -22,8 +24,16 @@ TimeRange = tuple[int, int, str, str, bool]
 """First and last timestamp, number of items, size, and whether it is a whole window that was not looked into."""
 
 
-def owner_of_form(typed: str, exact: str) -> bytes | str:
-    """Return the owner that the form means. `exact`: the last one in hex, which the field may show with escapes."""
+def owner_of_form(typed: str, exact: str, *, is_hex: bool = False) -> bytes | str:
+    """Return the owner that the form means. `exact`: the last one in hex, which the field may show with escapes.
+
+    Raises InvalidRequest.
+    """
+    if is_hex:
+        try:
+            return bytes.fromhex(typed)
+        except ValueError:
+            raise InvalidRequest("an owner in hex has two digits for each byte, such as fffe01") from None
     with contextlib.suppress(ValueError):
         if typed == shown_owner(last := bytes.fromhex(exact)):
             return last
@@ -35,8 +45,21 @@ def shown_owner(owner: bytes) -> str:
     return readable(owner.decode(errors="backslashreplace"))
 
 
-def timeline(found: Explanation, now_us: int, places: Places | None = None) -> dict[str, Any]:
-    """Return where the items of a timeline are, by time: in the storage tier, and behind cold links."""
+def form_fields(owner: bytes) -> dict[str, str]:
+    """Return the fields of the form that stand for an owner: see `owner_of_form`."""
+    shown = shown_owner(owner)
+    return {"owner": shown} if shown.encode() == owner else {"owner": shown, "exact": owner.hex()}
+
+
+def link_to(table: str, owner: bytes) -> str:
+    """Return the address that looks up a timeline; "" if its names are not known."""
+    return f"timeline?{urlencode({'table': table, **form_fields(owner)})}" if table and owner else ""
+
+
+def timeline(
+    found: Explanation, now_us: int, places: Places | None = None, *, has_times: bool = True
+) -> dict[str, Any]:
+    """Return where the items of a timeline are, by timestamp: in the storage tier, and behind cold links."""
     hot = [(w.oldest, w.newest, f"{w.items:,}", formatting.size(w.nbytes), False) for w in found.windows if w.items]
     cold: list[TimeRange] = []
     for link in sorted(found.links, key=lambda link: link.window_start):
@@ -49,6 +72,7 @@ def timeline(found: Explanation, now_us: int, places: Places | None = None) -> d
     agreeing = sum(replica.state == AGREES for replica in found.replicas)
     content = {
         "found": found,
+        "has_times": has_times,
         "agreeing": agreeing,
         "folders": sorted({copy.url for link in found.links for b in link.blocks for copy in b.copies if copy.url}),
         "cold_after": formatting.duration(found.cold_after / found.per_second),
@@ -58,10 +82,13 @@ def timeline(found: Explanation, now_us: int, places: Places | None = None) -> d
     if not spans:
         return {**content, "lanes": []}
     now = now_us * found.per_second // 1_000_000
-    first, last = min(span[0] for span in spans), max(now, *(span[1] for span in hot or cold))
+    first, last = min(span[0] for span in spans), max(span[1] for span in hot or cold)
+    last = max(now, last) if has_times else max(span[1] for span in spans)
     length = max(1, last - first)
 
     def when(timestamp: int) -> str:
+        if not has_times:
+            return str(timestamp)
         return formatting.instant(timestamp * 1_000_000 // found.per_second).removesuffix(" UTC")
 
     def x(timestamp: int) -> float:
@@ -90,8 +117,8 @@ def timeline(found: Explanation, now_us: int, places: Places | None = None) -> d
         **content,
         "lanes": lanes,
         "first": when(first),
-        "last": "now" if last == now else when(last),
-        "border": x(border) if first < border < last else None,
+        "last": "now" if has_times and last == now else when(last),
+        "border": x(border) if has_times and first < border < last else None,
     }
 
 

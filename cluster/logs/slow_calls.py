@@ -9,7 +9,7 @@ from operator import itemgetter
 from typing import Any
 
 from ..errors import InvalidRequest
-from ..keys import main_table, split_timeline
+from ..keys import is_internal, is_system, main_table, split_timeline
 from ..status.nodes import SlowCall
 from ..support.formatting import count, seconds
 from ..support.latencies import Latencies
@@ -31,7 +31,7 @@ class SlowCalls:
         latencies.on_slow, latencies.slow_s = self._add, 0.0
 
     def read(self) -> list[SlowCall]:
-        """Return the slowest calls of the last minutes, slowest first, ready for JSON."""
+        """Return the slowest calls of applications in the last minutes, slowest first, ready for JSON."""
         self._this_minute()
         return sorted((call for calls in self._minutes.values() for call in calls), key=_by_seconds)[::-1][:KEPT]
 
@@ -46,30 +46,31 @@ class SlowCalls:
     def _add(self, kind: str, duration_s: float, failed: bool, message: Any) -> None:
         timelines = getattr(message, "timelines", None) or [getattr(message, "timeline", b"")]
         try:
-            table, owner = (name.decode(errors="backslashreplace") for name in split_timeline(timelines[0])[1:])
-            table = main_table(table)
+            _, table, owner = split_timeline(timelines[0])
+            is_own = is_system(timelines[0]) or is_internal(table)
         except InvalidRequest:
-            table = owner = ""
-        what = kind.removesuffix("s")
+            table, owner, is_own = b"", b"", False
+        call: SlowCall = {
+            "time_us": round(self._wall_s() * 1e6),
+            "seconds": duration_s,
+            "call": kind.removesuffix("s"),
+            "table": main_table(table).decode(errors="backslashreplace"),
+            "owner": owner.decode(errors="backslashreplace"),
+            "owner_hex": owner.hex(),
+            "timelines": len(timelines),
+            "failed": failed,
+        }
+        if not is_own:  # the cluster's own calls wait for nodes that start, and would crowd out those of applications
+            self._keep(call)
+        if duration_s >= LOGGED_S:
+            what = call["call"], "failed after" if failed else "took", seconds(duration_s)
+            names = count(len(timelines), "timeline"), call["table"], call["owner"]
+            logger.warning("slow %s: %s %s; %s, first: table %r, owner %r", *what, *names)
+
+    def _keep(self, call: SlowCall) -> None:
         calls = self._this_minute()
-        calls.append(
-            {
-                "time_us": round(self._wall_s() * 1e6),
-                "seconds": duration_s,
-                "call": what,
-                "table": table,
-                "owner": owner,
-                "timelines": len(timelines),
-                "failed": failed,
-            }
-        )
+        calls.append(call)
         calls.sort(key=_by_seconds, reverse=True)
         del calls[KEPT:]
         if len(calls) == KEPT:
             self._latencies.slow_s = min(calls[-1]["seconds"], LOGGED_S)
-        if duration_s >= LOGGED_S:
-            ended = "failed after" if failed else "took"
-            size = count(len(timelines), "timeline")
-            logger.warning(
-                "slow %s: %s %s; %s, first: table %r, owner %r", what, ended, seconds(duration_s), size, table, owner
-            )

@@ -4,6 +4,7 @@ from typing import NotRequired, TypedDict
 
 EMPTY = "empty"  # the state of a scheduled backup that was skipped, because the cluster has never held data
 REPORT_PERIOD_S = 5.0  # how often a running backup sends an update
+KEPT_BACKUPS = 10  # that the Router and the dashboard remember
 
 
 class BackupFacts(TypedDict):
@@ -17,6 +18,7 @@ class BackupFacts(TypedDict):
     total: NotRequired[int]
     most_items: NotRequired[int]  # like `bytes`, only of a complete backup; see `BackupReport`
     bytes: NotRequired[int]
+    took_s: NotRequired[float]  # so far; release 0.9 does not report it
 
 
 class BackupUpdate(BackupFacts):
@@ -27,11 +29,11 @@ class BackupUpdate(BackupFacts):
 
 
 class LoggedBackup(BackupFacts):
-    """A backup in the dashboard's history. The times are by the dashboard's clock."""
+    """A backup in the dashboard's history."""
 
     began_at: float  # by the clock of its own process: this tells two attempts under one name apart
-    started_at: float
-    told_at: float  # when the last update arrived
+    started_at: float  # the same; release 0.9 needs it to read the list
+    told_at: float  # when the last update arrived, by the dashboard's clock
     ended_at: float | None
 
 
@@ -44,3 +46,4 @@ class BackupStatus(TypedDict):
     last_at: float | None  # the start of the last complete backup
     running: str  # the name of the running backup, or ""
     alarm: str  # "" if there is none
+    ended: NotRequired[list[BackupUpdate]]  # the last backups since the Router's start; release 0.9 lacks it

@@ -1,6 +1,6 @@
 """The status of a node: what the service of its tier reports, and what the actor around the service adds."""
 
-from typing import Required, TypedDict, TypeGuard
+from typing import NotRequired, Required, TypedDict, TypeGuard
 
 from ..node_names import is_node
 from .actors import ActorStatus, ReleaseFacts
@@ -133,7 +133,8 @@ class SlowCall(TypedDict):
     seconds: float
     call: str  # "read" or "write"
     table: str  # with `owner`, the first of its timelines
-    owner: str
+    owner: str  # with escapes for bytes that are not UTF-8
+    owner_hex: NotRequired[str]  # nodes of release 0.9 lack it
     timelines: int
     failed: bool
 

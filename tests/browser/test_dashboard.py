@@ -8,6 +8,7 @@ import re
 import socket
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -28,13 +29,14 @@ from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.plan import chosen_cut_offs
 from timetier.cluster.sink.script import TableSink, sink
 from timetier.cluster.sink.settings import SinkSettings
+from timetier.jobs.backup import back_up_survivors
 from timetier.jobs.commands.common import ClusterOptions
 from timetier.jobs.commands.dashboard import dashboard, dashboard_place
 
 pytestmark = [pytest.mark.browser, pytest.mark.full]  # its tests share a cluster
 
 NAMESPACE = "test-browser"
-WIDTHS = (1_280, 320)
+WIDTHS = (1_200, 820, 320)
 HEADINGS = {
     "Overview": "Where everything is",
     "Tiers": "Data and reads by age",
@@ -54,6 +56,7 @@ NASTY = [
 PATIENCE_MS = 300_000.0  # only ends a hanging test: nodes report every ten seconds, and pages follow as often
 DAY_US = 86_400_000_000
 
+ALL_FIT = "all => all.every(one => one.scrollWidth <= one.clientWidth)"
 FAINT_TEXTS = """() => {
   const numbers = (color) => color.match(/[\\d.]+/g).map(Number);
   const linear = (part) => (part <= 10 ? part / 3294.6 : ((part / 255 + 0.055) / 1.055) ** 2.4);
@@ -78,7 +81,11 @@ FAINT_TEXTS = """() => {
 @pytest.fixture(scope="module")
 def config(tmp_path_factory: pytest.TempPathFactory) -> Config:
     found = Config(
-        namespace=NAMESPACE, data_dir=tmp_path_factory.mktemp("browser"), buckets=64, default_table=TableConfig()
+        namespace=NAMESPACE,
+        data_dir=tmp_path_factory.mktemp("browser"),
+        buckets=64,
+        default_table=TableConfig(),
+        tables={"numbered": TableConfig(timestamps="numbers")},
     )
     slow = {"storage_reads_per_s": 8}  # so that a run can be looked at
     update = {"sink": found.sink.model_copy(update=slow), "dashboard": found.dashboard.model_copy(update={"port": 0})}
@@ -180,6 +187,7 @@ def test_every_page_is_readable_on_any_screen(page: Page, width: int, scheme: An
         expect(page.get_by_role("heading", name=heading, exact=True)).to_be_visible()
         page.wait_for_load_state()  # the heading may be there before the style sheet
         assert page.evaluate("document.documentElement.scrollWidth") <= width, f"{name} scrolls sideways"
+        assert width < 800 or page.locator(".wide").evaluate_all(ALL_FIT), f"a table of {name} scrolls sideways"
         assert page.evaluate(FAINT_TEXTS) == [], f"{name} has texts that are hard to read"
 
 
@@ -223,6 +231,62 @@ def test_the_busiest_timeline_the_slowest_calls_and_events_are_shown(page: Page)
     for name in ("router", "storage-0-0", "cache-0-0", "cold-0-0"):
         for words in (socket.gethostname(), "version", "0 restarts", "of a core"):
             expect(page.locator(f"#{name}")).to_contain_text(words)
+
+
+def test_tiers_say_that_they_are_outdated_and_are_counted_again(page: Page) -> None:
+    outdated, table = page.get_by_text("These figures are outdated"), page.get_by_role("heading", name="Table fresh")
+    page.goto("tiers")
+    reload_until(page, page.get_by_role("row", name="all ages"))
+    with connect(namespace=NAMESPACE) as store:
+        store.table("fresh").append("alice", b"x")
+        page.get_by_role("button", name="Count again").click()
+        expect(table).to_be_visible(timeout=PATIENCE_MS)
+        store.drop_table("fresh")
+    reload_until(page, outdated)
+    reload_until(page, page.locator("main").filter(has_not=outdated).filter(has_not=table))  # without a click
+
+
+def test_any_owner_can_be_looked_up_and_mistakes_get_hints(page: Page) -> None:
+    def look_up(table: str, owner: str) -> str:
+        page.get_by_label("Table").fill(table)
+        page.get_by_label("Owner").fill(owner)
+        with page.expect_navigation():
+            page.get_by_role("button", name="Look up").click()
+        return page.inner_text("main")
+
+    with connect(namespace=NAMESPACE) as store:
+        store.table("moments").append_many((owner, b"found") for owner in (b"\xff\xfe\x01", "trailing "))
+        store.table("numbered").put_many(("alice", at, b"x") for at in (7, 1_750_000_000_000_000_002))
+        for _ in range(1_000):
+            store.table("moments").timeline(b"\xff\xfe\x01", limit=1)
+    page.goto("activity")
+    link = page.locator("[aria-labelledby=busiest] tbody tr").first.get_by_role("link", name="\\xff\\xfe\\x01")
+    reload_until(page, link)
+    link.click()
+    expect(page.get_by_role("cell", name="found")).to_be_visible(timeout=PATIENCE_MS)
+    page.get_by_label("in hex").check()
+    assert "two digits" in look_up("moments", "fff")
+    assert "found" in look_up("moments", "fffe01")
+    assert "'trailing ' has items" in look_up("moments", "trailing")
+    assert "did you mean 'moments'?" in look_up("momnets", "alice")
+    text = look_up("numbered", "alice")
+    assert "1750000000000000002" in text and "1970-" not in text and "us since" not in text
+
+
+def test_a_backup_from_survivors_and_one_that_only_the_router_knows_have_rows(page: Page, tmp_path: Path) -> None:
+    async def back_up() -> None:
+        async with await connect_async(namespace=NAMESPACE) as store:
+            await back_up_survivors(store, str(tmp_path), name="rescued")
+
+    with ThreadPoolExecutor(1) as other_thread:  # the browser has this one's event loop
+        other_thread.submit(asyncio.run, back_up()).result()
+    report = {"name": "lost", "place": "s3://b?region=r", "state": "failed", "error": "why", "run": "", "took_s": 75.0}
+    ray.get(find_actor("router", NAMESPACE).report_backup.remote({**report, "began_at": 60.0}))
+    page.goto("jobs")
+    rows = page.get_by_role("region", name="Backups").get_by_role("row")
+    expect(rows.filter(has_text="/rescued")).to_contain_text("succeeded")
+    reload_until(page, lost := rows.filter(has_text="s3://b/lost?region=r"))
+    expect(lost).to_contain_text(re.compile("1970-01-01 00:01:00.*failed.*1 minute 15 seconds", re.DOTALL))
 
 
 def test_a_new_token_logs_out_an_open_page(
@@ -274,8 +338,13 @@ def test_a_run_of_the_sink_can_be_followed(page: Page) -> None:
     reload_until(page, page.get_by_role("progressbar"))
     click_through(page)
     page.goto("jobs")
-    expect(page.get_by_text("succeeded")).to_be_visible(timeout=PATIENCE_MS)  # the page follows by itself
+    runs = page.get_by_role("region", name="The sink moves")
+    expect(runs.get_by_text("succeeded")).to_be_visible(timeout=PATIENCE_MS)  # the page follows by itself
     expect(page.get_by_role("cell", name="600", exact=True)).to_be_visible()
+    for width in WIDTHS:
+        page.set_viewport_size({"width": width, "height": 800})
+        assert page.locator(".wide").evaluate_all(ALL_FIT), width
+        assert page.locator("[data-name=run]").evaluate("cell => cell.offsetWidth") > 200, width
 
 
 def test_a_node_that_has_ended_is_an_alarm_until_it_works_again(page: Page, config: Config) -> None:

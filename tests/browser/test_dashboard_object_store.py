@@ -8,7 +8,7 @@ import re
 import signal
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -22,7 +22,7 @@ from servers.minio_server import SECRET, Minio
 from servers.nginx import default_nginx
 from support.chromium import launch_chromium
 from support.waiting import until
-from timetier import InvalidRequest, connect
+from timetier import InvalidRequest, TimeTierError, connect
 from timetier.actors.client.connection import connect_async
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.monitoring.status import cluster_status
@@ -83,11 +83,13 @@ def page(login: str) -> Iterator[Page]:
         browser.close()
 
 
-def await_refresh(page: Page, found: Locator) -> None:
+def await_refresh(page: Page, found: Locator, meanwhile: Callable[[], object] = lambda: None) -> None:
     """Wait until the open page shows something by itself, but let it refresh more often."""
     deadline = time.monotonic() + PATIENCE_S
     while not found.count():
         assert time.monotonic() < deadline, page.inner_text("main")
+        with suppress(TimeTierError):
+            meanwhile()
         page.wait_for_timeout(500)
         page.evaluate("refresh()")
 
@@ -183,6 +185,16 @@ def test_what_paused_processes_know_is_unknown(page: Page) -> None:
                 re.compile(f"{socket.gethostname()}.*pid {pid}", re.DOTALL)
             )
             assert re.search(rf"(?m)^{name} +unreachable +{pid} .*on {socket.gethostname()}", status)
+    await_refresh(page, page.get_by_role("heading", name="7 of 7 nodes work"))
+
+
+def test_reads_that_go_around_a_paused_cache_node_are_shown(page: Page) -> None:
+    with connect(namespace=NAMESPACE) as store:
+        table = store.table("young")
+        page.goto("memory")
+        with paused("cache-0-0"):
+            await_refresh(page, page.locator(".key", has_text="storage 100%"), lambda: table.timeline(SPACED))
+            expect(page.get_by_text("No cache node answers")).to_be_visible()
     await_refresh(page, page.get_by_role("heading", name="7 of 7 nodes work"))
 
 

@@ -123,6 +123,7 @@ def test_focus_and_scrolling_stay_with_their_rows(page: Page, served: Served) ->
         served.content["busiest"] = [{"table": "t", "owner": one, "link": f"?{one}", "share": 1.0} for one in owners]
         served.content["events"] = [Event(at, "router", "info", f"event {at}.") for at in range(newest - 50, newest)]
 
+    served.content |= {"period_s": 600.0, "recent_s": 20.0}
     show("abc", 100)
     page.goto(f"activity?token={TOKEN}")
     page.get_by_role("link", name="b", exact=True).focus()
@@ -141,7 +142,7 @@ def test_focus_and_scrolling_stay_with_their_rows(page: Page, served: Served) ->
     expect(page.locator(".events td.text")).to_have_text([f"event {at}." for at in range(106, 56, -1)])
 
 
-@pytest.mark.parametrize("width", [320, 640, 820])
+@pytest.mark.parametrize("width", [320, 640, 820, 1_200])
 def test_errors_and_alarms_fit_a_narrow_window(page: Page, served: Served, width: int) -> None:
     error = "a backup exists already in /" + "folder/" * 20
     run = {"run": "sink-20250101-000000-abcd", "state": "failed", "started_at": 1.0, "errors": [error * 3] * 10}

@@ -11,6 +11,7 @@ import pytest
 from support import virtual_time
 from timetier.actors.router.backup_runs import RETRIES_S, SILENT_S, BackupRuns
 from timetier.cluster.config.model import load_config
+from timetier.cluster.dashboard.backups import BackupLog
 from timetier.cluster.errors import ConfigError
 from timetier.cluster.router.scheduler import JOB, TASK
 from timetier.cluster.router.state.router_state import RouterState
@@ -214,3 +215,22 @@ def test_a_wrong_section_is_refused_without_its_credentials(tmp_path: Path, text
     with pytest.raises(ConfigError, match="backup") as refused:
         load_config(tmp_path / "c.yaml")
     assert "word1" not in str(refused.value)
+
+
+def test_a_backup_that_dies_before_any_report_gets_its_row_in_the_dashboard(tmp_path: Path) -> None:
+    async def body() -> None:
+        world, log = World(tmp_path), BackupLog()
+        await asyncio.sleep(STARTED_S)
+        (killed,) = world.jobs
+        world.jobs[killed].now = FAILED
+        await asyncio.sleep(RETRIES_S[0] + 100)
+        world.end(SUCCEEDED)
+        await asyncio.sleep(60)
+        for report in world.runs.status()["ended"]:
+            log.take(report, world.now())
+        later, first = log.latest(world.now())
+        assert (later["state"], first["state"], f"backup-{first['name']}") == (SUCCEEDED, FAILED, killed)
+        assert "ended early" in first["error"] and first["place"] == PLACE and 0 < first["took_s"] < STARTED_S + 60
+        world.runs.stop()
+
+    virtual_time.run(body())

@@ -171,3 +171,26 @@ def test_another_port_is_taken_if_the_wanted_one_is_in_use() -> None:
         await second.stop()
 
     asyncio.run(run())
+
+
+def test_a_form_acts_only_with_a_login_and_the_key_of_our_own_page() -> None:
+    clicks = []
+
+    async def click() -> None:
+        clicks.append(1)
+
+    async def run() -> None:
+        site = DashboardSite(TOKEN, {"/nodes": ("nodes.html", content)}, {"/nodes": click})
+        url = f"http://127.0.0.1:{await site.start('127.0.0.1', 0)}/nodes"
+        key, login = site.access.form_key, {"Cookie": f"{site.access.cookie}={site.access.session}"}
+        async with aiohttp.ClientSession() as session:
+            for headers, form in (({}, {"key": key}), (login, {"key": "wröng"}), (login, {})):
+                async with session.post(url, data=form, headers=headers) as answer:
+                    assert answer.status == 403 and key not in await answer.text()
+            async with session.get(f"{url}?key={key}", headers=login):
+                assert not clicks
+            async with session.post(url, data={"key": key}, headers=login, allow_redirects=False) as answer:
+                assert (answer.status, answer.headers["Location"], clicks) == (303, "./nodes", [1])
+        await site.stop()
+
+    asyncio.run(run())

@@ -61,6 +61,16 @@ def test_tables_tiers_and_verify(tmp_path: Path) -> None:
 
 
 @pytest.mark.medium
+def test_nothing_of_a_new_large_value_is_old(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        await cluster.table.put("a", cluster.now_us(), large(1, 2 * MIB))
+        (tiers,) = (await cluster.run(survey(cluster.store.view, now_us=cluster.now_us()))).tables
+        assert (tiers.old_bytes, sum(tiers.storage_bytes[1:]), tiers.storage_bytes[0] // MIB) == (0, 0, 2)
+
+    play(tmp_path, steps)
+
+
+@pytest.mark.medium
 def test_explain_has_the_true_length_and_the_parts_that_are_still_to_be_erased(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         table = cluster.table

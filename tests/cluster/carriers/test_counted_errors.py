@@ -5,15 +5,26 @@ from __future__ import annotations
 import asyncio
 
 from timetier.cluster.carriers.direct import DirectCarrier, DirectServer, host_id
-from timetier.cluster.messages import OK, UNAVAILABLE, Damage, FoundItems, ReadItems, pack_i64
+from timetier.cluster.messages import (
+    CONFLICT,
+    OK,
+    UNAVAILABLE,
+    UNKNOWN,
+    Damage,
+    FoundItems,
+    ReadItems,
+    Written,
+    pack_i64,
+)
 from timetier.cluster.support.latencies import Latencies
 
 
-def test_an_answer_without_a_cold_block_counts_as_an_error():
+def test_an_answer_without_a_cold_block_or_a_majority_counts_as_an_error():
     latencies, secret = Latencies({ReadItems: "reads"}), bytes(32)
     answers = [
         FoundItems(bytes([OK]), pack_i64([1]), [None]),
         FoundItems(bytes([UNAVAILABLE]), pack_i64([1]), [None], [Damage(0, "a.arrow", 8, "the store is away")]),
+        *(Written(bytes([OK, outcome]), pack_i64([1, 1])) for outcome in (CONFLICT, UNAVAILABLE, UNKNOWN)),
     ]
 
     async def handle(message):
@@ -24,7 +35,7 @@ def test_an_answer_without_a_cold_block_counts_as_an_error():
         await server.start()
         carrier = DirectCarrier(secret, host_id=host_id())
         carrier.update({"cache-0-0": server.address})
-        for errors in (0, 1):
+        for errors in (0, 1, 1, 2, 3):
             await carrier.call("cache-0-0", ReadItems(1, [b"t"], [b"k"], 1_000), 60.0)
             assert latencies.read()["reads"]["errors"] == errors
         await carrier.close()

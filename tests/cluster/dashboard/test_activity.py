@@ -36,13 +36,14 @@ def test_the_slowest_calls_of_all_nodes_come_first_and_names_stay_text() -> None
         busiest.add(at_s, [{timeline_key(b"t", owner, 64): [50, 20, 70] for owner in (NASTY.encode(), b"\xff")}])
     content = activity([*reports, actor_status("cold-0-0")], busiest)
     assert [call["node"] for call in content["slowest"]] == ["cache-0-1"] * 8 + ["cache-0-0"] * 2
-    assert [bool(row["link"]) for row in content["busiest"]] == [True, False]
+    assert content["busiest"][1]["link"] == "timeline?table=t&owner=%5Cxff&exact=ff"
     text = words_of("activity.html", {**content, "events": [Event(0, "router", "warning", NASTY)]})
     for words in ("\\xff in t 5 2", "1.7 s failed read of &lt;script", "and 2 more", "router warning: &lt;script"):
         assert words in text
-    assert "averages over the last 10 seconds" in text
-    inner = actor_status("cache-0-0", slow_calls=[{**call, "table": "_consumers", "seconds": 1.0}])
-    assert not activity([inner], busiest)["slowest"][0]["link"]
+    assert "calls a second in the last 10 seconds" in text
+    assert not content["slowest"][0]["link"], "a node of the previous release does not name the owner exactly"
+    exact = actor_status("cache-0-0", slow_calls=[{**call, "owner_hex": "ff", "seconds": 1.0}])
+    assert activity([exact], busiest)["slowest"][0]["link"] == content["busiest"][1]["link"]
 
 
 def test_a_node_is_shown_with_its_process_and_why_it_last_ended() -> None:

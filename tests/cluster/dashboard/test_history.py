@@ -9,10 +9,10 @@ from timetier.cluster.status.nodes import NodeStatus
 from timetier.cluster.support.latencies import Latencies, quantile_s
 
 
-def cache(name: str, reads: int, *, hits: int = 0, slow: bool = False) -> NodeStatus:
+def cache(name: str, reads: int, *, hits: int = 0, slow: bool = False, fails: bool = False) -> NodeStatus:
     latencies = Latencies({int: "reads"})
     for at in range(reads):
-        latencies.add("reads", 0.1 if slow and at % 10 == 0 else 0.001, failed=at == 0)
+        latencies.add("reads", 0.1 if slow and at % 10 == 0 else 0.001, failed=at == 0 and fails)
     figures: dict[str, float] = {"requests": reads, "hits": hits, "misses": reads - hits, "items": reads}
     return {
         "node": name,
@@ -102,3 +102,18 @@ def test_the_load_of_a_node_is_that_between_two_reports_of_one_process() -> None
         actor_status("d", pid=4),
     ]
     assert node_loads(before, after) == {"a": NodeLoad(0.5, 20.0), "b": NodeLoad(0.1, None)}
+
+
+def test_a_failed_call_is_only_an_error() -> None:
+    history = History()
+    history.add(0.0, [cache("cache-0-0", 0)])
+    history.add(10.0, [cache("cache-0-0", 5, fails=True)])
+    assert [(point.reads_per_s, point.errors_per_s) for point in history.points(HOUR)] == [(0.4, 0.1)]
+
+
+def test_reads_that_storage_nodes_answer_for_a_silent_cache_node_are_shown() -> None:
+    history = History()
+    for at_s in (0.0, 10.0):
+        history.add(at_s, [actor_status("cache-0-0", "unreachable"), actor_status("storage-0-0", figures={})], 300)
+    (point,) = history.points(HOUR)
+    assert (point.items_read_per_s, point.hit_share, point.miss_share) == (30.0, 0.0, 1.0)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from timetier.cluster.keys import system_timeline, timeline_key
-from timetier.cluster.logs.busiest import SAMPLES, SPAN_S, Busiest, Counts, Sampler
+from timetier.cluster.logs.busiest import SAMPLES, SPAN_S, Busiest, Counts, Sampler, calls_of_applications
 from timetier.cluster.messages import ReadPages, ReadSpan, Write
 
 
@@ -63,3 +63,21 @@ def test_chance_and_the_past_are_not_shown() -> None:
     idle: list[list[Counts]] = [[]] * int(SPAN_S / 10 - 1)
     assert rates([{key("alice"): [600, 0, 9]}], *idle) == [(b"alice", 1.0, 0.0)]
     assert rates([{key("alice"): [600, 0, 9]}], *idle, []) == []
+
+
+def test_who_is_busy_now_comes_first() -> None:
+    busiest = Busiest()
+    for at, owner in enumerate("a" * 30 + "bb"):
+        busiest.add(10.0 * at, [{key(owner): [400, 50, 256]}])
+    assert [(row["owner"], row["reads_now"], row["writes_now"]) for row in busiest.rows()] == [
+        (b"b", 40.0, 5.0),
+        (b"a", 0.0, 0.0),
+    ]
+
+
+def test_no_sample_misses_that_an_application_has_written() -> None:
+    sampler = Sampler(1)
+    for table, writes in ((b"t", 1), (b"_inner", 0)):
+        sampler.note(read(*[key("busy")] * 1_000_000))
+        sampler.note(Write(1, [key("alice", table)], [], b"", b"", b"", b"", [], [], 1_000))
+        assert calls_of_applications([sampler.take()])[1] == writes

@@ -89,6 +89,8 @@ def test_the_slowest_calls_are_kept_for_ten_minutes_and_only_slow_ones_logged(ca
     assert [round(call["seconds"] * 1_000) for call in slow.read()] == [2_000, *range(99, 90, -1)]
     assert latencies.slow_s == 0.091, "faster calls cost one comparison"
     assert caplog.messages == [r"slow read: took 2 s; 2 timelines, first: table 't', owner 'a\n\\xff'"]
+    latencies.add("reads", 0.9, failed=True, request=ReadItems(1, [timeline_key(b"_timetier", b"a", 64)], [], 0))
+    assert {call["owner_hex"] for call in slow.read()} == {"610aff"}, "exactly, and only of applications"
     now_s = 540.0
     assert len(slow.read()) == slow_calls.KEPT
     latencies.add("reads", 0.001, failed=True, request=ReadItems(1, [], [], 0))
