@@ -93,10 +93,7 @@ async def run_backup(
             await drive(note_folder(store.view, target), store.carrier)
             await RecordFolder.of(lambda: target).update(store.view, store.carrier, anew=take_over)
 
-        def report_progress(now: BackupProgress) -> None:
-            reports.progress(now)
-            progress(now)
-
+        report_progress = reports.following(progress)
         folders = tuple(await drive(known_folders(store.view), store.carrier))
         settings = BackupSettings(copy_cold, (mb_per_s or 0) * _MB, check_kept=config.check_kept, folders=folders)
         notes: list[str] = []
@@ -148,18 +145,25 @@ async def back_up_survivors(
     progress: Callable[[BackupProgress], None] = lambda _: None,
 ) -> BackupReport:
     """Back up what is left of a cluster. That prunes nothing, and the Router does not count it as its last backup."""
-    target = await asyncio.to_thread(Target.of, configured_uri(store) if uri is None else uri)
-    settings = BackupSettings(bytes_per_s=(mb_per_s or 0) * _MB, from_survivors=True)
+    uri = configured_uri(store) if uri is None else uri
     name = name or backup_name(time.time_ns() // 1_000)
-    earlier = await asyncio.to_thread(complete_backups, target, leave_out_damaged=True)
-    with suppress(Unavailable):  # what the cluster is may be lost with the group
-        await require_folder(store.view, store.carrier, target)
-    warnings = await _save_erasures(store, target)
-    report = await take_backup(store.view, store.carrier, target, name, settings=settings, progress=progress)
-    report.warnings += warnings
-    if not earlier:  # the cluster's record of its folders may be in the group that is lost
-        report.warnings.append(f"{target.uri} had no earlier backup: if it should have, check that its disk is mounted")
-    return report
+    namespace = store.view.routing.topology.namespace if store.is_in_ray else None
+    async with BackupReports(namespace, name, RedactedUri(uri).shown, is_whole=False) as reports:
+        target = await asyncio.to_thread(Target.of, uri)
+        settings = BackupSettings(bytes_per_s=(mb_per_s or 0) * _MB, from_survivors=True)
+        earlier = await asyncio.to_thread(complete_backups, target, leave_out_damaged=True)
+        with suppress(Unavailable):  # what the cluster is may be lost with the group
+            await require_folder(store.view, store.carrier, target)
+        warnings = await _save_erasures(store, target)
+        report = await take_backup(
+            store.view, store.carrier, target, name, settings=settings, progress=reports.following(progress)
+        )
+        report.warnings += warnings
+        if not earlier:  # the cluster's record of its folders may be in the group that is lost
+            advice = "if it should have, check that its disk is mounted"
+            report.warnings.append(f"{target.uri} had no earlier backup: {advice}")
+        reports.finish(report)
+        return report
 
 
 async def _save_erasures(store: ClusterStore, target: Target) -> list[str]:
