@@ -42,6 +42,7 @@ def skip_to(core: Core, timeline: Timeline, version: int) -> None:
     engine, key, chosen = core.engine, timeline.key, timeline.chosen
     log = list(engine.scan(log_key(key, timeline.log_low), log_key(key, chosen + 1)))
     deletions = DeletionSummary.decode(summary_to(core, timeline, chosen))
+    core.kept.before_trim(timeline)
     core.is_half_written = True  # no read may follow, since it would commit what is pending
     for name, row in log:
         record = decode_record(row)

@@ -91,7 +91,7 @@ class KeptChanges:
 
     `consumed`: None if it has never heard of a group. `has_rows`: False if it surely keeps nothing. From its node:
     `lacks_room`, while nothing is to be kept; `erased_at`, the version of a timeline's last erasure, or 0;
-    `former_clocks`, see `GroupClock`.
+    `former_clocks`, see `GroupClock`. `before_trim`: lets the open cuts read a log whose floor is about to rise.
     """
 
     def __init__(self, core: ReplicaState) -> None:
@@ -101,6 +101,7 @@ class KeptChanges:
         self.lacks_room = False
         self.erased_at: Callable[[bytes], int] = lambda _timeline: 0
         self.former_clocks: Callable[[], list[tuple[int, range]]] = list
+        self.before_trim: Callable[[Timeline], None] = lambda _timeline: None
         self._core = core
         self._tables = frozenset(self.consumed.tables if self.consumed else ())
 
@@ -152,6 +153,7 @@ class KeptChanges:
 
         `at_hand`: those of them that the caller has read anyway.
         """
+        self.before_trim(timeline)
         if floor > timeline.floor and self.covers(timeline.key) and not self.lacks_room:
             if len(at_hand) == floor - timeline.floor:
                 self._put(timeline.key, iter(at_hand))
