@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
+from itertools import pairwise
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -98,6 +99,16 @@ def with_span(deleted_spans: DeletedSpans, later: DeletedSpan) -> DeletedSpans:
         if later.high and (not span.high or span.high > later.high):
             found.append(span._replace(low=later.high))
     return tuple(sorted(found))
+
+
+def counted_spans(deleted_spans: DeletedSpans) -> int:
+    """Return how many count towards the limit: half of them at least.
+
+    A lowered horizon leaves a span without a lower bound, which later ones may divide. So neither such a span counts,
+    nor one that begins where a later one ends.
+    """
+    own = sum(one.high != after.low or one.version <= after.version for one, after in pairwise(deleted_spans))
+    return max(own + bool(deleted_spans and deleted_spans[0].low), len(deleted_spans) // 2)
 
 
 def without_expired(deleted_spans: DeletedSpans, floor: bytes) -> DeletedSpans:

@@ -26,7 +26,7 @@ from ...messages import (
     Value,
     round_of,
 )
-from ...timelines.deleted_spans import MAX_DELETED_SPANS, DeletedSpan, span_of, with_span
+from ...timelines.deleted_spans import MAX_DELETED_SPANS, DeletedSpan, counted_spans, span_of, with_span
 from ...timelines.fences import NO_ITEM_KEY, is_expiry, is_fence
 from ...timelines.request_stamps import ID_BYTES, any_keyed, applied_id, is_keyed, kinds_in, listed_aliases, sought_ids
 from ...timelines.version_bases import LEAST_BASE
@@ -231,7 +231,6 @@ class EntryValues:
         if not waiter.keys:
             return INVALID, timeline.chosen
         if ERASE in waiter.kinds and is_expiry(waiter.request_id):
-            # It may add one span beyond the limit, or a full timeline would keep its table's horizon up for ever.
             return None if self._has_expired(timeline, waiter.keys[0]) else (CONFLICT, timeline.chosen)
         if ERASE in waiter.kinds and waiter.keep is None and _has_no_room(timeline, waiter):
             return FULL, timeline.chosen
@@ -295,7 +294,7 @@ def _has_no_room(timeline: Timeline, waiter: Waiter) -> bool:
     deleted_spans = timeline.deleted_spans
     for key in spans:
         deleted_spans = with_span(deleted_spans, DeletedSpan(*span_of(key), timeline.chosen))
-    return len(deleted_spans) > MAX_DELETED_SPANS
+    return counted_spans(deleted_spans) > MAX_DELETED_SPANS
 
 
 def _merge(waiters: list[Waiter]) -> tuple[bytes, list[bytes], list[bytes]]:

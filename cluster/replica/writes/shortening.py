@@ -27,7 +27,15 @@ from typing import NamedTuple
 
 from ...keys import timestamp_floor
 from ...messages import COUNTING, DELETE, ERASE, FULL, OK, PUT, UNAVAILABLE, UNCHANGED, UNKNOWN, WIPE, replica_of
-from ...timelines.deleted_spans import MAX_DELETED_SPANS, NO_SPAN, DeletedSpan, span_key, span_of, with_span
+from ...timelines.deleted_spans import (
+    MAX_DELETED_SPANS,
+    NO_SPAN,
+    DeletedSpan,
+    counted_spans,
+    span_key,
+    span_of,
+    with_span,
+)
 from ..state.core import Core
 from ..state.later_records import records_after
 from ..state.timeline import KeepLast, Timeline, Waiter
@@ -383,5 +391,5 @@ def _has_room(timeline: Timeline, span: tuple[bytes, bytes]) -> bool:
     deleted_spans = timeline.deleted_spans
     return (
         len(deleted_spans) < MAX_DELETED_SPANS - 1
-        or len(with_span(deleted_spans, DeletedSpan(*span, 0))) <= MAX_DELETED_SPANS
+        or counted_spans(with_span(deleted_spans, DeletedSpan(*span, 0))) <= MAX_DELETED_SPANS
     )

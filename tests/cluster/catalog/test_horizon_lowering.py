@@ -12,7 +12,7 @@ import pytest
 from clusters.clocked_cluster import YEAR_US, ClockedCluster, play
 from clusters.storage_cluster import DAY_US
 from clusters.three_tiers import NOW_US
-from timetier import Expired, Unavailable
+from timetier import Expired, TooLarge, Unavailable
 from timetier.cluster.admin.verify import verify_replicas
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.table_restore import TableChoice, TableRestoreReport, restore_table
@@ -389,3 +389,21 @@ def test_a_restore_counts_what_has_expired_and_fails_until_an_outdated_horizon_i
         assert [await cluster.values(owner) for owner in "ab"] == [[b"old", b"new"], [b"old"]]
 
     play(tmp_path / "cluster", steps)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("start", [OLD_US - 100, NOW_US + 100], ids=["among the expired", "above them"])
+def test_a_lowering_uses_up_no_deleted_range(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, start: int) -> None:
+    monkeypatch.setattr(entry_values, "MAX_DELETED_SPANS", 3)
+
+    async def steps(cluster: ClockedCluster) -> None:
+        await expire_by_a_mistake(cluster)
+        cluster.change_policy(retention=0)
+        await cluster.sink()
+        await cluster.table.put_many([("a", start + at, b"") for at in range(8)])
+        for since in range(start, start + 6, 2):
+            await cluster.table.delete_range("a", since=since, before=since + 1)
+        with pytest.raises(TooLarge):
+            await cluster.table.delete_range("a", since=start + 6, before=start + 7)
+
+    play(tmp_path, steps, replicas=1)
