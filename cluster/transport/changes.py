@@ -7,7 +7,7 @@ from typing import Any, Generic, Literal, NamedTuple
 from ..keys import MIN_TIMESTAMP, split_item_key
 from ..messages import DELETE, ERASE, WIPE, WatchedEntry
 from ..support.public_names import public
-from ..timelines.deleted_spans import bound_position, span_of
+from ..timelines.deleted_spans import NO_SPAN, bound_position, span_of
 from ..timelines.fences import NO_ITEM_KEY
 from ..timelines.packed_items import V
 
@@ -47,7 +47,7 @@ def changes_of(owner: str | bytes, entry: WatchedEntry, horizon: int) -> list[Ch
     """Return the changes of an entry, without items that have expired."""
     changes = []
     for kind, key, value in zip(entry.kinds, entry.keys, entry.values, strict=True):
-        if key == NO_ITEM_KEY:
+        if key == NO_ITEM_KEY or (kind == ERASE and span_of(key) == NO_SPAN):
             continue
         if kind == ERASE:
             low, high = map(bound_position, span_of(key))

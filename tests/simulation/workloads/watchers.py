@@ -19,7 +19,7 @@ from timetier.cluster.errors import TimeTierError
 from timetier.cluster.keys import MIN_TIMESTAMP, item_key, split_item_key, timeline_key
 from timetier.cluster.messages import DELETE, ERASE, PUT, WIPE
 from timetier.cluster.replica.queries import watchers
-from timetier.cluster.timelines.deleted_spans import bound_position, span_of
+from timetier.cluster.timelines.deleted_spans import NO_SPAN, bound_position, span_of
 from timetier.cluster.timelines.fences import NO_ITEM_KEY, is_expiry
 
 from ..checks.truth import Entry
@@ -186,14 +186,14 @@ class SimWatcher:
         )
 
     def _all_expired(self, owner: str, after: int, last: int) -> bool:
-        """Return whether the versions after one, up to another, have nothing but expired items and empty ranges."""
+        """Return whether the versions after one, up to another, have nothing but expired items."""
         known = self._world.checks.truth.of(_timeline(owner)).entries
         left_out = [range(entry.jumped_from + 1, at) for at, entry in known.items() if entry.jumped_from is not None]
         entries = [known.get(at) for at in range(after + 1, last + 1) if not any(at in gap for gap in left_out)]
         return all(
             entry is not None
             and entry.keys is not None
-            and all(self._has_expired(owner, one) or (one[0] == ERASE and one[1] == one[2]) for one in told_of(entry))
+            and all(self._has_expired(owner, one) for one in told_of(entry))
             for entry in entries
         )
 
@@ -223,7 +223,7 @@ def told_of(entry: Entry) -> list[Told]:
     if any(map(is_expiry, entry.request_ids)):
         return told
     for kind, key, value in zip(entry.kinds, entry.keys or (), entry.values, strict=True):
-        if key == NO_ITEM_KEY:
+        if key == NO_ITEM_KEY or (kind == ERASE and span_of(key) == NO_SPAN):
             continue
         if kind == ERASE:
             low, high = map(bound_position, span_of(key))
