@@ -86,12 +86,18 @@ class Load:
                     work.retry()
 
 
+def is_in_log(table: Any, owner: str) -> bool:
+    with table.watch(owner, after=0, timeout_s=60) as changes:
+        return bool(next(changes).kind != "restart")
+
+
 def check_kept_changes(store: Any) -> None:
     """Check that the group, which is from before the upgrade, gets values that have left the log."""
     table, states = store.table(TABLE), [b"%d" % number for number in range(3)]
     for state in states:
         table.append("shortened", state, keep_last=1)
-    time.sleep(1)  # the replicas delete the rows
+    while is_in_log(table, "shortened"):
+        time.sleep(0.02)
     got = []
     for work in table.consume("billing", drain=True, timeout_s=60):
         if work.owner == "shortened":  # other programs still write to the table

@@ -6,6 +6,7 @@ import asyncio
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from clusters.clocked_cluster import YEAR_US, ClockedCluster, play
@@ -170,7 +171,24 @@ def test_peers_that_refuse_at_once_get_no_longer_to_answer(tmp_path: Path) -> No
         cluster.intercept = refuse
         await cluster.restart(name := cluster.names[0])
         await asyncio.sleep(3)
-        assert len(asked) > 4 and cluster.storage[name]._peer_horizons._timeout_s == 1
+        assert len(asked) > 4
+        cluster.intercept, peer = lambda *_: None, cluster.storage[cluster.names[1]]
+        handle = peer.handle
+
+        async def lose_questions(message: Message) -> Message | None:
+            await asyncio.sleep(60 if isinstance(message, AskHorizons) else 0)
+            return await handle(message)
+
+        with patch.object(peer, "handle", lose_questions):
+            await asyncio.sleep(2)
+            request, began_us = (
+                WriteRequest(timeline_key(b"t", b"a", 2), bytes((PUT,)), [item_key(0)], [b""]),
+                cluster.now_us(),
+            )
+            answer = await cluster.client.call(
+                name, WriteBatch(cluster.store.view, [request], 1.0).message([0], 900), 1.0
+            )
+        assert isinstance(answer, Written) and answer.outcomes[0] == OK and cluster.now_us() - began_us < 100_000
 
     play(tmp_path, steps)
 
