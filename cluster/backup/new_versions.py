@@ -1,26 +1,33 @@
 """What a restore does, beside setting a base, to give no version twice (`timelines/version_bases.py`).
 
-A doubtful state gets a version of its own. And a table gets a base before it gets items from another cluster, where its
-timelines would count from 1 again.
+A state gets a version of its own if the lost cluster may have shown another state under its version: if it is doubtful,
+or if its items may expire. (A retention that was set after the backup has given new versions: `sink/horizons.py`.) And
+a table gets a base before it gets items from another cluster, where its timelines would count from 1 again.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 
 from msgspec.structs import replace
+from xxhash import xxh3_64_intdigest
 
 from ..carriers.base import CallError, Carrier
 from ..errors import Unavailable
-from ..keys import table_in
+from ..keys import bucket_of, is_system, split_timeline
 from ..messages import AskRestore, RestoreFacts, TimelineState
+from ..messages.deletion_summary import DeletionSummary
+from ..replica.state.bucket_summaries import horizons_in
 from ..replica.state.rows import VERSION_BYTES
 from ..scripting.view import View
+from ..timelines.erasures import decode_record, record_id
 from ..timelines.request_stamps import last_stamp
 from ..timelines.version_bases import VersionBases, has_public_versions, unused_version
 from .format import Manifest
+from .reader import read_group_rows
+from .target import Target
 
 RaiseBase = Callable[[str, int], Awaitable[None]]
 """Raises the base of a table, and returns when the restore's view has it."""
@@ -30,15 +37,48 @@ _MAX_WAIT_S = 60.0
 _PAUSE_S = 0.1
 
 
-def with_own_version(state: TimelineState, manifest: Manifest) -> TimelineState:
-    """Return a piece of a doubtful state under a version that no cluster has given, the same in each restore."""
-    if not has_public_versions(table_in(state.timeline)):
-        return state
-    version = unused_version(state.version, manifest.began_us)
-    old, new = state.version.to_bytes(VERSION_BYTES), version.to_bytes(VERSION_BYTES)
-    names = [name[:-VERSION_BYTES] + new if name.endswith(old) else name for name in state.row_keys]
-    forgotten = max(state.forgotten, last_stamp(one for _, ids in state.request_ids for one in ids))
-    return replace(state, version=version, row_keys=names, request_ids=[], forgotten=forgotten)  # a log has no gaps
+class OwnVersions:
+    """Takes the states of a backup in their order. Creating it blocks. `erased`: see `RestoreOrder`."""
+
+    def __init__(self, target: Target, manifest: Manifest, cluster_id: str, erased: Container[bytes]) -> None:
+        self._manifest = manifest
+        self._erased = erased
+        self._chance = xxh3_64_intdigest(cluster_id.encode())  # the same in a run that resumes this one
+        self._horizons: set[tuple[int, bytes]] = set()  # buckets and tables
+        rows = (row for file in manifest.saved_groups.erased for row in read_group_rows(target, file))
+        self._erasures = {row.id: decode_record(row.value).version for row in rows}
+
+    def give(self, state: TimelineState) -> TimelineState:
+        """Return a piece of a state as it is to be restored."""
+        if is_system(state.timeline):
+            tables = horizons_in(name[:-VERSION_BYTES] for name in state.row_keys)
+            self._horizons.update((bucket_of(state.timeline), table) for table in tables)
+            return state
+        bucket, table, owner = split_timeline(state.timeline)
+        if not (has_public_versions(table) and (state.is_doubtful or self._may_expire(state, bucket, table, owner))):
+            return state
+        # Each restore of a backup needs another one. No timeline counts up to the later half of this span.
+        began_us = self._manifest.began_us
+        version = unused_version(state.version, began_us - self._chance % (abs(began_us - state.version) // 2 + 1))
+        if state.is_doubtful:
+            old, new = state.version.to_bytes(VERSION_BYTES), version.to_bytes(VERSION_BYTES)
+            state.row_keys = [name[:-VERSION_BYTES] + new if name.endswith(old) else name for name in state.row_keys]
+        elif not state.before:  # consumers have missed no deletion, but a watch can't go on from an earlier version
+            deletions = DeletionSummary.decode(state.deletions)
+            deletions.skip_to(state.version)
+            state.deletions = replace(deletions, through=version, batches=None).encode()
+        forgotten = max(state.forgotten, last_stamp(one for _, ids in state.request_ids for one in ids))
+        return replace(state, version=version, request_ids=[], forgotten=forgotten)  # a log has no gaps
+
+    def _may_expire(self, state: TimelineState, bucket: int, table: bytes, owner: bytes) -> bool:
+        """Not so an erased timeline. One without receipts, of an early format, needs its log for idempotency keys."""
+        policy = self._manifest.tables.get(table.decode(), self._manifest.default_table)
+        return (
+            (bool(policy and policy.retention) or (bucket, table) in self._horizons)
+            and state.receipts is not None
+            and state.timeline not in self._erased
+            and state.version != self._erasures.get(record_id(table.decode(), owner))
+        )
 
 
 class NewVersions:

@@ -11,7 +11,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from itertools import count
 from typing import NamedTuple
 
@@ -26,7 +26,7 @@ from ..scripting.shares import Site
 from .cold_files import SMALL_FILE_BYTES, ColdTier, RateLimiter, copy_each, rate_limiter
 from .format import BackupPart, ColdFile, Manifest
 from .link_rewriter import LinkRewriter
-from .new_versions import with_own_version
+from .new_versions import OwnVersions
 from .reader import ColdSource, read_part
 from .restore_calls import Replicas, RestoreSettings, require_under_way
 from .state_sender import StateSender
@@ -194,7 +194,11 @@ class _GroupRestore:
                 state.request_ids = self._recent_request_ids(state)
             if state.receipts and state.timeline in self.order.erased:  # no deletion reaches a popped item
                 state.receipts = without_popped(state.receipts)
-        return [with_own_version(state, self.manifest) if state.is_doubtful else state for state in states]
+        return list(map(self._versions.give, states))
+
+    @cached_property
+    def _versions(self) -> OwnVersions:
+        return OwnVersions(self.order.target, self.manifest, self.view.routing.topology.cluster_id, self.order.erased)
 
     def _ids_since_us(self) -> int:
         """Return the time before which request ids are left out.

@@ -142,6 +142,12 @@ def fence_lowering(view: View, timeline: bytes, timeout_s: float) -> Script[None
     yield from _await_versions(view, table, {system: version})
 
 
+def renew_versions(view: View, table: bytes, buckets: Iterable[int]) -> Script[None]:
+    """Give the timelines of some buckets a new version, by an expiry of nothing. Raises the errors of writes."""
+    lowering = _Lowering(view, table, 0, _Goal(MIN_TIMESTAMP, MIN_TIMESTAMP))
+    yield from lowering.delete_expired(dict.fromkeys(buckets, MIN_TIMESTAMP))
+
+
 def explained_horizons(view: View, policy: TablePolicy) -> Script[tuple[int, int]]:
     """Return the timestamp from which a policy keeps items now, and the greatest horizon that it explains."""
     goal = yield from _goal_of(view, 0, policy)
@@ -192,7 +198,7 @@ class _Lowering:
         holds = {system: {hold_key(self._table): its.horizon} for system, its in high.items()}
         held = yield from self._write(holds, _versions_of(high))
         yield from self._await_all_replicas(held)
-        overtaken = yield from self._delete_expired({bucket_of(system): high[system].horizon for system in held})
+        overtaken = yield from self.delete_expired({bucket_of(system): high[system].horizon for system in held})
         # Only the consumers of 0.9 read the former horizon.
         horizon, former = horizon_key(self._table), former_horizon_key(self._table)
         changes = {
@@ -202,7 +208,7 @@ class _Lowering:
         }
         self._lowered += len((yield from self._write(changes, held)))
 
-    def _delete_expired(self, horizons: Mapping[int, int]) -> Script[set[int]]:
+    def delete_expired(self, horizons: Mapping[int, int]) -> Script[set[int]]:
         """Delete what the timelines of some buckets have below their horizons. Return those that have a lower one."""
         view, overtaken = self._view, set[int]()
         only = BucketSet.of(horizons, view.routing.topology.buckets)

@@ -17,7 +17,7 @@ from ..scripting.effects import Script
 from ..scripting.replicas import NotServed
 from ..scripting.view import View
 from ..status.consumers import GroupLag, unmeasured
-from ..timelines.version_bases import VersionBases
+from ..timelines.version_bases import LEAST_BASE, VersionBases
 from ..transport.spans import TimelineSpan, read_span
 from .group_calls import MOST_AT_ONCE, Noted
 from .groups import Group, list_groups
@@ -29,8 +29,6 @@ from .positions import OtherGeneration, Place
 MOST_OWNERS = 200_000  # that one measurement of a group looks up
 NAMED_OWNERS = 10
 _PAGE_COST, _SPAN_COST = 10, 200  # in owners
-# When its loss is accepted, a timeline's version jumps to the time in microseconds. No count of writes gets that far.
-_JUMPED_VERSION = 10**15
 _LEAST_JUMP = 10**6
 
 Bookmarks = dict[str, tuple[str | None, str, dict[bytes, int]]]
@@ -163,7 +161,7 @@ class _Measurement:
         """Return how many versions follow `low` up to `high`. Of an unknown jump, only the last one counts."""
         if low < self._base < high < self._base + _LEAST_JUMP:
             return high - self._base  # it has jumped after a restore
-        if high < _JUMPED_VERSION or high - low < _LEAST_JUMP:
+        if high < LEAST_BASE or high - low < _LEAST_JUMP:
             return high - low
         self._has_jump = True
         return 1
@@ -175,7 +173,9 @@ class _Measurement:
             self._lag["unknown"] = min(problems.values(), default=self._lag["unknown"])
             self._since_us = min([self._since_us, *(log.entries[0].written for log in found.values() if log.entries)])
             gaps = [(place, log) for place in places if (log := found.get(place.timeline)) and not log.entries]
-            doubted = yield from not_erased(self._view, self._lag["table"], [at for at, log in gaps if log.is_lost])
+            # A version that a restore has given is no change.
+            lost = [at for at, log in gaps if log.is_lost and not LEAST_BASE <= log.version <= self._base]
+            doubted = yield from not_erased(self._view, self._lag["table"], lost)
             for place, log in gaps:
                 yield from self._look_at_items(place, log, may_be_lost=place in doubted)
             places = [place for place in places if place.timeline not in found and place.timeline not in problems]

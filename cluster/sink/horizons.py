@@ -10,13 +10,17 @@ from __future__ import annotations
 from collections import Counter
 
 from ..blocks.link import horizon_key
+from ..catalog.erasure_records import folders_timeline
+from ..catalog.horizon_lowering import renew_versions
 from ..errors import TimeTierError, Unavailable, VersionConflict
-from ..keys import MIN_TIMESTAMP, system_timeline
+from ..keys import MIN_TIMESTAMP, bucket_of, system_timeline
 from ..messages import PUT, AskVersions, Versions, unpack_i64
 from ..scripting.bucket_ownership import by_group
 from ..scripting.effects import Script
-from ..scripting.replicas import Query, ask_any, replicas_of
+from ..scripting.replicas import Query, ask_any, outcome_of, replicas_of
+from ..timelines.version_bases import has_public_versions
 from ..transport.reads_and_writes import WriteRequest, write
+from ..transport.single_calls import read_version
 from .plan import next_horizon, wanted_horizon
 from .run import SinkRun, TableSink
 from .storage_calls import tables_in_use
@@ -43,6 +47,19 @@ def spread_horizon(run: SinkRun, task: TableSink, now_us: int) -> Script[None]:
             run.report.expired_before[name] = horizon / task.policy.per_second
     except TimeTierError as error:
         run.report.add_error(f"items of table {name} may not have expired: {error.message}")
+
+
+def before_first_horizon(run: SinkRun, table: bytes, buckets: list[int]) -> Script[None]:
+    """Give the timelines of some buckets new versions, if the cluster has backups. Raises the errors of writes.
+
+    Items expire without a new version, and the restore of a backup from before the retention keeps the old one.
+    """
+    if buckets and has_public_versions(table):
+        if run.has_backups is None:
+            asking = read_version(run.view, folders_timeline(run.view), run.settings.call_timeout_s)
+            run.has_backups = (yield from outcome_of(asking)) != 0
+        if run.has_backups:
+            yield from renew_versions(run.view, table, buckets)
 
 
 def _has_data(run: SinkRun) -> Script[bool]:
@@ -81,6 +98,8 @@ def _raise(run: SinkRun, table: bytes, horizon: int, buckets: list[int]) -> Scri
         nodes = replicas_of(view, group, turns[group])
         turns[group] += 1  # after a conflict: that replica was behind
         found = yield from _read_horizons(run, nodes, table, systems)
+        without = [bucket_of(system) for system, (_, present) in found.items() if present == MIN_TIMESTAMP]
+        yield from before_first_horizon(run, table, without)
         requests = [
             WriteRequest(system, bytes((PUT,)), [key], [value], if_version=version)
             for system, (version, present) in found.items()

@@ -83,7 +83,8 @@ class SinkRun:
     `cold_group`: that of a share, and `own` its buckets; None for all. `absent`: the storage groups that were down when
     the run began, each with the reason. `awaited`: those of them for whose sake something is `uncollected`.
     `has_no_chunks`: it has seen that no chunk was ever noted. `unfit`: its cold groups that could take no file when it
-    began, each with the reason. `silent`: those of them of which no node answered.
+    began, each with the reason. `silent`: those of them of which no node answered. `has_backups`: whether the
+    cluster may have any; None until that matters.
     """
 
     view: View
@@ -109,6 +110,7 @@ class SinkRun:
     has_no_chunks: bool = False
     unfit: dict[int, str] = field(default_factory=dict)
     silent: set[int] = field(default_factory=set)
+    has_backups: bool | None = None
 
     @property
     def cold_groups(self) -> list[int]:

@@ -46,7 +46,7 @@ from .erasure import GRACE_SHARE, PURGE_GRACE_S, ColdErasure, purge_all, purge_c
 from .file_writer import FileWriter, PendingLinks
 from .garbage import GarbageCollector, take_dropped_files
 from .hidden_rows import after_deletions
-from .horizons import spread_horizon
+from .horizons import before_first_horizon, spread_horizon
 from .large_values import collect_parts
 from .merge import OldBlock, merge_window, old_blocks, split_blocks, to_rewrite
 from .plan import (
@@ -348,6 +348,12 @@ class Sinker:
         run, bucket = self.run, scanned.bucket
         cold_group = run.view.routing.cold_group_of(bucket)
         horizon = next_horizon(scanned.horizon, task.policy, scanned.now_us)
+        try:
+            if horizon > scanned.horizon == MIN_TIMESTAMP:
+                yield from before_first_horizon(run, task.table, [bucket])
+        except TimeTierError as error:
+            run.add_error(f"the items of bucket {bucket} don't expire yet", error)
+            horizon = scanned.horizon
         expired = expired_links(scanned.links, horizon)
         pending = PendingLinks(bucket, scanned.system_version, [(DELETE, link.key, b"") for link in expired])
         for link in expired:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from timetier.cluster.keys import decode_token, split_item_key
 from timetier.cluster.placement.topology import TablePolicy
+from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.timelines.heads import PART_BYTES, is_head
 
 LEAST, GREATEST = -(2**63), 2**63 - 1
@@ -36,6 +37,9 @@ DEFAULT_POLICY = _policy(1_000_000_000)
 
 Key = tuple[int, bytes]
 """Timestamp and id."""
+
+Window = tuple[str, int]
+"""A table, and a day since 1970."""
 
 Owner = str | bytes | int
 
@@ -97,13 +101,14 @@ class Model:
         self.timelines: dict[tuple[str, bytes], Timeline] = defaultdict(Timeline)
         self.horizons: dict[str, int] = defaultdict(lambda: LEAST)
         self.policies: dict[str, TablePolicy] = {}
-        self.sunk_by_event_time: frozenset[str] = frozenset()  # tables
+        self.windows: frozenset[Window] = frozenset()  # in which anything was written or deleted
+        self.sunk_by_event_time: frozenset[Window] = frozenset()
 
     def copy(self) -> Model:
         """Return what a backup has."""
         copied = Model(self.now_us)
         copied.horizons.update(self.horizons)
-        copied.sunk_by_event_time = self.sunk_by_event_time
+        copied.windows, copied.sunk_by_event_time = self.windows, self.sunk_by_event_time
         for name, timeline in self.timelines.items():
             copied.timelines[name] = Timeline(**{**vars(timeline), "states": dict(timeline.states)})
         return copied
@@ -189,10 +194,14 @@ class Model:
                 timeline.cold = timeline.cold.intersection(timeline.rows)
                 timeline.maybe_cold = timeline.maybe_cold.intersection(timeline.rows)
         for owner in owners:
-            deleted_at = self.timeline(table, owner).deleted_at
-            self.write(table, owner, span=())
-            self.timeline(table, owner).deleted_at = deleted_at
+            self.renew(table, owner)
         self.horizons[table] = horizon
+
+    def renew(self, table: str, owner: Owner) -> None:
+        """Make a version that changes nothing."""
+        deleted_at = self.timeline(table, owner).deleted_at
+        self.write(table, owner, span=())
+        self.timeline(table, owner).deleted_at = deleted_at
 
     def write(
         self,
@@ -212,6 +221,7 @@ class Model:
         assert all(key[0] >= self.horizons[table] for key in puts), "a write is acknowledged, and can't be read"
         timeline.days = {**timeline.days, version: self.day}
         timeline.unread += 1 + len(puts) + len(deleted)
+        self.windows |= {(table, key[0] // policy_of(table).window) for key in (*puts, *deleted)}
         gone = deleted.union(span or ())
         if deleted or span is not None:
             timeline.deleted_at = version
@@ -234,9 +244,10 @@ class Model:
         policy = self.policy(table)
         self.horizons[table] = max(self.horizons[table], self.horizon_by_policy(table))
         day = self.day - 1 if before is None else math.inf
-        if before is not None:
-            self.sunk_by_event_time |= {table}
         end = min(GREATEST, self.midnight(table) - policy.cold_after if before is None else before)
+        if before is not None:
+            self.sunk_by_event_time |= {one for one in self.windows if one[0] == table and one[1] * policy.window < end}
+        merged = self._merged_windows(table, min(end, self.midnight(table) - policy.cold_after))
         for (name, owner), timeline in list(self.timelines.items()):
             if name != table:
                 continue
@@ -248,10 +259,22 @@ class Model:
             old = {key for key, row in items.items() if LEAST < key[0] < end and row.day < day}
             timeline.unswept += len(old - timeline.cold)
             timeline.maybe_cold |= old
-            if table in self.sunk_by_event_time:  # a merge keeps the latest cut-off for write times of its windows
-                timeline.maybe_cold |= {key for key in items if LEAST < key[0] < end}
+            timeline.maybe_cold |= {key for key in items if key[0] > LEAST and key[0] // policy.window in merged}
             if is_sure:
                 timeline.cold |= old
+
+    def _merged_windows(self, table: str, end: int) -> set[int]:
+        """Return the days that a merge before `end` may join with one that was sunk by event time.
+
+        It keeps the latest cut-off for write times of its windows, so it takes even the newest items.
+        """
+        merged = set[int]()
+        for length in SinkSettings().merge_windows:
+            for number in {day // length for name, day in self.sunk_by_event_time if name == table}:
+                days = [day for name, day in self.windows if name == table and day // length == number]
+                if len(days) > 1 and (number + 1) * length * policy_of(table).window <= end:
+                    merged.update(range(min(days), max(days) + 1))
+        return merged
 
 
 def parts_of(values: Iterable[bytes]) -> int:

@@ -14,6 +14,8 @@ from typing import Any
 
 from support.blocking_loop import BlockingLoop, NoThread
 from timetier.cluster.admin.verify import verify_replicas
+from timetier.cluster.backup.destinations import note_folder
+from timetier.cluster.backup.format import Manifest
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import take_backup
@@ -244,8 +246,9 @@ class Session:
         return 0
 
     def backup(self) -> None:
-        """Take a backup, once the replicas know what is chosen: else a restore may give that write another version."""
-        self.wait()
+        """Take a backup, also of a write that was acknowledged just now."""
+        if not self._backups:  # as the command does
+            self.loop.run(drive(note_folder(self.client.view, self._target()), self.client.carrier))
         self._backups += 1
         self.loop.run(take_backup(self.client.view, self.client.carrier, self._target(), f"b{self._backups}"))
         self.saved = self.model.copy()
@@ -269,6 +272,10 @@ class Session:
                 self.left_out.add((table, owner))  # a backup keeps only those of erased owners that it needs
                 del self.model.timelines[table, owner]
         self._may_lag = False
+        self._note_restore(manifest)
+
+    def _note_restore(self, manifest: Manifest) -> None:
+        """Called when the model is that of the backup."""
 
     def _version_base(self) -> int:
         while not (bases := self.client.view.routing.topology.version_bases):

@@ -9,7 +9,7 @@ from timetier import Batch
 
 from .checked import checked
 from .cluster import Shape
-from .model import DAY_S, GREATEST, LEAST, START_S
+from .model import DAY_S, GREATEST, LEAST, START_S, policy_of
 from .over_http import both_ways
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # of times in other units, which are meant here
@@ -354,3 +354,19 @@ def test_a_restore_keeps_the_keys_of_its_writes_and_frees_the_others(over_http: 
         for number in range(2):
             api.repeat(number)
             api.reuse(number, if_version=0)
+
+
+@pytest.mark.parametrize("table", ["plain", "expiring"])
+@pytest.mark.medium
+def test_a_restore_brings_back_items_that_a_watcher_has_not_seen(table: str) -> None:
+    with checked(Shape(buckets=2)) as api:
+        api.consume(table)
+        api.put_run(table, "a", api.model.midnight(table) - 8 * DAY_S * policy_of(table).per_second, 1, 3)
+        api.append(table, "a", b"stays")
+        api.backup()
+        api.set_retention(table, 5)
+        api.sink(table)
+        api.watch(table, "a")
+        api.restore()
+        api.resume()
+        api.consume(table)

@@ -28,7 +28,7 @@ from timetier.cluster.timelines.version_bases import with_base
 from timetier.cluster.version import CLUSTER_VERSION
 
 from .checks.restored_versions import check_versions
-from .checks.truth import History, Row
+from .checks.truth import Entry, History, Row
 from .environment.loop import SimLoop
 from .environment.object_store import SimObjectStore
 from .plan import BASE_US, BUCKETS, TABLE, URLS, Plan, stream
@@ -107,9 +107,14 @@ class RestoredWorld(World):
         timelines = self.checks.truth.timelines
         if not self.checks.truth.of(state.timeline).version:
             timelines[state.timeline] = history = self._backup.histories[state.timeline].up_to(state.version)
-            if state.version > history.version:
+            if state.version > history.version and state.is_doubtful:
                 _renumber_last(history, state.version)
                 self._original.counters["doubtful versions in restores"] += 1
+            elif state.version > history.version:
+                if not self.plan.shape.retention_us:
+                    self.report(AS_IT_WAS, f"{state.timeline!r} gets a new version, although nothing expires")
+                history.entries[state.version] = Entry((), keys=(), jumped_from=history.version)
+                history.advance()
         if is_system(state.timeline):
             items = timelines[state.timeline].items(state.version)
             for name, row in zip(state.row_keys, state.rows, strict=True):

@@ -19,7 +19,7 @@ from timetier.cluster.backup.restore import RestoreReport, restore_backup
 from timetier.cluster.backup.take import BackupReport, take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import VersionConflict
-from timetier.cluster.keys import item_key
+from timetier.cluster.keys import item_key, table_in
 from timetier.cluster.placement.topology import BEGINNING
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.report import SinkReport
@@ -74,16 +74,19 @@ async def restore(cluster: ScriptedCluster, target: Target, name: str = "one", *
 
 
 async def expect_same(cluster: ScriptedCluster, expected: Pages) -> None:
-    """Every timeline has the same version and items, all replicas hold the same, and nothing is missing."""
-    assert await cluster.pages(list(expected)) == expected
+    """Every timeline has the same items, and without a retention the same version. All replicas hold the same."""
+    for timeline, (version, rows) in (await cluster.pages(list(expected))).items():
+        before, is_renewed = expected[timeline][0], table_in(timeline) == b"kept"
+        assert before < version <= cluster.topology.version_bases[""] if is_renewed else version == before
+        assert rows == expected[timeline][1]
     report = await cluster.verify()
     assert report.ok, report
     assert not report.differences
 
 
 async def expect_writable(cluster: ScriptedCluster, expected: Pages) -> None:
-    """Conditional writes go by the versions of before."""
-    for timeline, (version, _) in list(expected.items())[::7]:
+    """Conditional writes go by the restored versions."""
+    for timeline, (version, _) in (await cluster.pages(list(expected)[::7])).items():
         with pytest.raises(VersionConflict):
             await cluster.put(timeline, {item_key(5_000): b"no"}, if_version=version - 1)
         written = await cluster.put(timeline, {item_key(5_000): b"yes"}, if_version=version)

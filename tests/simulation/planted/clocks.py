@@ -204,7 +204,7 @@ BUGS = [
     Bug(
         "expired items return with a reset",
         "what is below a horizon is deleted before the horizon is lowered",
-        [Edit("_Lowering._delete_expired", "bucket_prefix(min(horizons)) if horizons else b''", "None")],
+        [Edit("_Lowering.delete_expired", "bucket_prefix(min(horizons)) if horizons else b''", "None")],
         schedule="test_after_a_reset_readers_and_watchers_see_new_items",
     ),
     Bug(
