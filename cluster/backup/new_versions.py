@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Container
+from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
@@ -38,11 +38,10 @@ _PAUSE_S = 0.1
 
 
 class OwnVersions:
-    """Takes the states of a backup in their order. Creating it blocks. `erased`: see `RestoreOrder`."""
+    """Takes the states of a backup in their order. Creating it blocks."""
 
-    def __init__(self, target: Target, manifest: Manifest, cluster_id: str, erased: Container[bytes]) -> None:
+    def __init__(self, target: Target, manifest: Manifest, cluster_id: str) -> None:
         self._manifest = manifest
-        self._erased = erased
         self._chance = xxh3_64_intdigest(cluster_id.encode())  # the same in a run that resumes this one
         self._horizons: set[tuple[int, bytes]] = set()  # buckets and tables
         rows = (row for file in manifest.saved_groups.erased for row in read_group_rows(target, file))
@@ -76,7 +75,6 @@ class OwnVersions:
         return (
             (bool(policy and policy.retention) or (bucket, table) in self._horizons)
             and state.receipts is not None
-            and state.timeline not in self._erased
             and state.version != self._erasures.get(record_id(table.decode(), owner))
         )
 

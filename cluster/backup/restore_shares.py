@@ -198,7 +198,7 @@ class _GroupRestore:
 
     @cached_property
     def _versions(self) -> OwnVersions:
-        return OwnVersions(self.order.target, self.manifest, self.view.routing.topology.cluster_id, self.order.erased)
+        return OwnVersions(self.order.target, self.manifest, self.view.routing.topology.cluster_id)
 
     def _ids_since_us(self) -> int:
         """Return the time before which request ids are left out.
