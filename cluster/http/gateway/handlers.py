@@ -12,6 +12,7 @@ from typing import Any
 from aiohttp import web
 from msgspec import UNSET, UnsetType
 
+from ...blocks.link import horizon_key
 from ...client.arguments import checked_if_version, checked_limit, item_address, item_queries, page_queries, timeline_of
 from ...client.batches import Batch, Operation
 from ...client.bounds import Bound, feed_token, span_to_delete, upper_key
@@ -28,7 +29,17 @@ from ...errors import (
     VersionConflict,
     with_results,
 )
-from ...keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_VALUE_BYTES, NO_ID, PlainId, item_key, owner_bytes
+from ...keys import (
+    MAX_BATCH_BYTES,
+    MAX_BATCH_ITEMS,
+    MAX_VALUE_BYTES,
+    NO_ID,
+    PlainId,
+    bucket_of,
+    item_key,
+    owner_bytes,
+    system_timeline,
+)
 from ...messages import DELETE, ITEM_BYTES, PUT
 from ...scripting.drive import drive
 from ...timelines.heads import length_of
@@ -37,6 +48,7 @@ from ...transport.columns import has_head
 from ...transport.item_refusals import named_by_key
 from ...transport.pages import Page, to_pages
 from ...transport.read_requests import ReadQueries
+from ...transport.single_calls import read_stored
 from ...transport.spans import TimelineSpan, version_if_short
 from ...transport.table_unit import TO_COPY, TO_NAME
 from ...transport.write_requests import WriteRequest
@@ -158,16 +170,25 @@ async def get_item(request: Request) -> web.StreamResponse:
 async def get_page(request: Request) -> types.Page | web.StreamResponse:
     """Read a page of a timeline, by default newest first."""
     query = request.query
+    # Items expire without a new version. This is asked first, since the horizon may be lowered after the read.
+    is_comparable = "If-None-Match" in request.call.request.headers and not await _may_have_expired(request)
     page = await counted_table(request).timeline(
         request.owner, limit=query.limit, oldest_first=query.oldest_first, **_span(query)
     )
-    # Items expire without a new version, so the reader may have some that are gone.
     known = request.unchanged_since(page.version, page.version)
-    if known is not None and not request.table.policy.retention:
+    if known is not None and is_comparable:
         return not_modified(page.version)
     result = results.page(page)
     await _format_values(request, result.items)
     return result
+
+
+async def _may_have_expired(request: Request) -> bool:
+    """Return whether the owner's table has a retention, or still the horizon of a former one."""
+    store, table = request.store, request.table_name.encode()
+    system = system_timeline(bucket_of(timeline_of(table, request.owner, store.buckets)))
+    asking = read_stored(store.view, [system], [horizon_key(table)], store.view.settings.timeout_s)
+    return bool(request.table.policy.retention or (await drive(asking, store.carrier)).items[0])
 
 
 async def count_items(request: Request) -> types.Count:
