@@ -5,14 +5,16 @@ from __future__ import annotations
 import contextlib
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 import click
 
 from ...cluster.errors import InvalidRequest, TimeTierError
-from .common import ClusterOptions, cluster_options, note, one_line, run_async, show
+from .common import ClusterOptions, cluster_options, note, one_line, show, with_store
 
 if TYPE_CHECKING:
+    from ...cluster.connection.cluster_store import ClusterStore
     from ...cluster.scripting.effects import Script
     from ...cluster.scripting.view import View
     from ...cluster.sink.settings import SinkSettings
@@ -35,7 +37,7 @@ def adopt(yes: bool, cluster: ClusterOptions) -> None:
     from ...cluster.sink.ownership import NotOwner, check_prefix, claim_prefix
 
     try:
-        url = run_async(_run(cluster.namespace, check_prefix))
+        url = with_store(cluster.namespace, lambda store: _run(store, check_prefix))
     except NotOwner as refusal:
         url = refusal.url
         note(one_line(f"this cluster does not own {url}: {refusal.why}", sys.stderr))
@@ -50,24 +52,24 @@ def adopt(yes: bool, cluster: ClusterOptions) -> None:
     )
     if not yes:
         click.confirm(f"adopt {url}?", abort=True, err=True)
-    run_async(_run(cluster.namespace, lambda *arguments: claim_prefix(*arguments, adopt=True), url))
+    with_store(cluster.namespace, lambda store: _run(store, partial(claim_prefix, adopt=True), url))
     text = f"this cluster owns {url} now; `timetier sink --check-files` shows whether files are missing there"
     show({"url": url, "adopted": True}, text, as_json=cluster.as_json)
 
 
-async def _run(namespace: str, script: Callable[[View, SinkSettings, int], Script[object]], agreed: str = "") -> str:
+async def _run(
+    store: ClusterStore, script: Callable[[View, SinkSettings, int], Script[object]], agreed: str = ""
+) -> str:
     """Run a script on the prefix that gets new blocks, and return its URL. `agreed`: the URL that it must have."""
-    from ...actors.client.connection import connect_async
     from ...cluster.scripting.drive import drive
     from ...cluster.sink.settings import SinkSettings
 
-    async with await connect_async(namespace=namespace) as store:
-        topology = store.view.routing.topology
-        if topology.goal_prefix is None:
-            raise InvalidRequest("this cluster writes its cold files to disks: it has no prefix to adopt")
-        if agreed not in ("", topology.goal_prefix.url):
-            raise InvalidRequest(f"the cluster has begun to move away from {agreed}: nothing was adopted")
-        await drive(script(store.view, SinkSettings(), topology.goal_cold_groups.start), store.carrier)
-        with contextlib.suppress(TimeTierError):  # else the alarm ends a minute later
-            await store.router_call("check_prefixes")
-        return topology.goal_prefix.url
+    topology = store.view.routing.topology
+    if topology.goal_prefix is None:
+        raise InvalidRequest("this cluster writes its cold files to disks: it has no prefix to adopt")
+    if agreed not in ("", topology.goal_prefix.url):
+        raise InvalidRequest(f"the cluster has begun to move away from {agreed}: nothing was adopted")
+    await drive(script(store.view, SinkSettings(), topology.goal_cold_groups.start), store.carrier)
+    with contextlib.suppress(TimeTierError):  # else the alarm ends a minute later
+        await store.router_call("check_prefixes")
+    return topology.goal_prefix.url

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from ...cluster.support import formatting
-from .common import ClusterOptions, cluster_options, note, run_async, show, timeout_option
+from .common import ClusterOptions, cluster_options, config_option, run_async, show, tell, timeout_option
 from .expiry_question import ask, expiry_option
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ async def _local_config() -> Config:
 @click.option(
     "--without", metavar="NODE", multiple=True, help="Don't wait for this node, whose machine is gone. Repeatable."
 )
-@timeout_option("all nodes to confirm each step")
+@timeout_option("for all nodes to confirm each step")
 @cluster_options
 def rotate_secret(without: tuple[str, ...], timeout_s: float, cluster: ClusterOptions) -> None:
     """Replace the secret of nodes and clients.
@@ -74,7 +74,7 @@ def rotate_secret(without: tuple[str, ...], timeout_s: float, cluster: ClusterOp
     cluster.enter()
     from ...actors.control import rotation
 
-    rotation.rotate_secret(cluster.namespace, without=without, timeout_s=timeout_s, tell=_tell)
+    rotation.rotate_secret(cluster.namespace, without=without, timeout_s=timeout_s, tell=tell)
     text = "the secret is replaced; the old one is no longer accepted"
     if without:
         text += f", except by {', '.join(without)} until the Router is reached from there"
@@ -83,23 +83,10 @@ def rotate_secret(without: tuple[str, ...], timeout_s: float, cluster: ClusterOp
 
 @click.command()
 @click.argument("nodes", metavar="[NODE]...", nargs=-1)
-@click.option(
-    "--config",
-    "config_file",
-    type=click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path),
-    help="Configuration file (YAML) that replaces the running one.",
-)
+@config_option("Configuration file (YAML) that replaces the running one.")
 @click.option("--undo", is_flag=True, help="Return to the configuration before the last --config.")
 @click.option("--force", is_flag=True, help="Also stop nodes whose group has no redundancy. Calls may wait or fail.")
-@click.option(
-    "--timeout",
-    "timeout_s",
-    metavar="SECONDS",
-    type=click.FloatRange(min=1.0),
-    default=600.0,
-    show_default=True,
-    help="How long to wait until a node may stop, and then again until it serves.",
-)
+@timeout_option("until a node may stop, and then again until it serves", default_s=600.0)
 @expiry_option
 @cluster_options
 def restart(
@@ -138,11 +125,10 @@ def restart(
         undo=undo,
         force=force,
         timeout_s=timeout_s,
-        tell=_tell,
+        tell=tell,
         confirm=confirm,
     )
-    count = len(found["restarted"])
-    lines = [f"restarted {count} node{'s' if count != 1 else ''}"]
+    lines = [f"restarted {formatting.count(len(found['restarted']), 'node')}"]
     lines += [f"changed: {name_keys(found['changed'])}"] if found["changed"] else []
     lines += [_older(found["older"])] if found["older"] else []
     show(found, "\n".join(lines), as_json=cluster.as_json)
@@ -150,7 +136,3 @@ def restart(
 
 def _older(nodes: list[str]) -> str:
     return f"still with an older configuration, until `timetier restart`: {', '.join(nodes)}"
-
-
-def _tell(text: str) -> None:
-    note(formatting.one_line(text))

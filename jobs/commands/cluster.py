@@ -24,6 +24,7 @@ from .common import (
     NAMESPACE,
     ClusterOptions,
     cluster_options,
+    config_option,
     enter,
     json_option,
     note,
@@ -31,6 +32,7 @@ from .common import (
     progress,
     require_cluster,
     show,
+    timeout_option,
 )
 from .dashboard import dashboard_place
 from .expiry_question import NotConfirmed, ask, expiry_option
@@ -41,21 +43,8 @@ _ROOM_BYTES = 1 << 20  # free space that a data folder needs at least
 
 
 @click.command()
-@click.option(
-    "--config",
-    "config_file",
-    type=click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path),
-    help="Configuration file (YAML).  [default: the one the data folder was created with, or the built-in one]",
-)
-@click.option(
-    "--timeout",
-    "timeout_s",
-    metavar="SECONDS",
-    type=click.FloatRange(min=1.0),
-    default=600.0,
-    show_default=True,
-    help="How long to wait for Ray, and then again for all nodes; a slow machine needs minutes.",
-)
+@config_option("Configuration file (YAML).  [default: the one the data folder was created with, or the built-in one]")
+@timeout_option("for Ray, and then again for all nodes; a slow machine needs minutes", default_s=600.0)
 @click.option(
     "--ray-client-port",
     "client_port",

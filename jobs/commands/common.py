@@ -124,16 +124,22 @@ def absolute_uri(uri: str) -> str:
     return uri if "://" in uri else str(Path.cwd() / Path(uri).expanduser())
 
 
-def timeout_option(what: str) -> Callable[[F], F]:
-    """Return the `--timeout` option. `what`: what the command waits for, for the help text."""
+def config_option(help_text: str) -> Callable[[F], F]:
+    """Return the `--config` option. The command gets it as `config_file`."""
+    file = click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path)
+    return click.option("--config", "config_file", type=file, help=help_text)
+
+
+def timeout_option(for_what: str, *, default_s: float = 120.0) -> Callable[[F], F]:
+    """Return the `--timeout` option. `for_what` continues the help text "How long to wait"."""
     return click.option(
         "--timeout",
         "timeout_s",
         metavar="SECONDS",
         type=click.FloatRange(min=1.0),
-        default=120.0,
+        default=default_s,
         show_default=True,
-        help=f"How long to wait for {what}.",
+        help=f"How long to wait {for_what}.",
     )
 
 
@@ -352,6 +358,11 @@ def _takes_bytes(file: TextIO) -> bool:
 def note(text: str) -> None:
     """Print a message to stderr."""
     click.echo(formatting.escape_controls(text) if sys.stderr.isatty() else text, err=True, color=True)
+
+
+def tell(text: str) -> None:
+    """Print a step of a long command to stderr, in one line."""
+    note(formatting.one_line(text))
 
 
 def warn(text: str) -> None:

@@ -14,7 +14,7 @@ import click
 
 from ...actors.runtime.ray_session import DATA_DIR_VARIABLE, default_data_dir
 from ...cluster.connection.local_stores import find_local_store, has_data, noted_in
-from .common import json_option, one_line, results, run_async, show
+from .common import config_option, json_option, one_line, results, run_async, show
 from .expiry_question import ask, expiry_option
 
 if TYPE_CHECKING:
@@ -29,12 +29,7 @@ if TYPE_CHECKING:
     type=click.IntRange(0, 65_535),
     help="Port of the gateway; 0 for any free one.  [default: gateway.port, which is 8271]",
 )
-@click.option(
-    "--config",
-    "config_file",
-    type=click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path),
-    help="Configuration file (YAML).  [default: the one that FOLDER had last, or the built-in one]",
-)
+@config_option("Configuration file (YAML).  [default: the one that FOLDER had last, or the built-in one]")
 @expiry_option
 @json_option
 def dev(folder: Path | None, port: int | None, config_file: Path | None, yes: bool, as_json: bool) -> None:

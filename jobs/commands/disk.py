@@ -14,7 +14,7 @@ import click
 from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
 from ...cluster.status.cold import DiskStatus, RebuildStatus
 from ...cluster.status.nodes import NodeStatus
-from .common import ClusterOptions, cluster_options, note, one_line, progress, run_async, show, table_of
+from .common import ClusterOptions, cluster_options, note, one_line, progress, show, table_of, with_store
 
 if TYPE_CHECKING:
     from ...cluster.connection.cluster_store import ClusterStore
@@ -66,7 +66,7 @@ def list_command(cluster: ClusterOptions) -> int:
     """
     cluster.enter()
 
-    disks, urls = run_async(_list_disks(cluster.namespace))
+    disks, urls = with_store(cluster.namespace, _list_disks)
     lines = [disks_table(disks)] if disks else []
     lines += [
         f"cold group {group} has no disks: its files are in the object store {url}" for group, url in urls.items()
@@ -88,7 +88,7 @@ def retry(node: str, ordinal: int, cluster: ClusterOptions) -> int:
     """
     cluster.enter()
 
-    disks = run_async(_retry_disk(cluster.namespace, node, ordinal))
+    disks = with_store(cluster.namespace, lambda store: _retry_disk(store, node, ordinal))
     found = disks[ordinal]
     text = f"disk {ordinal} of {node} is {found['state']}"
     show({"node": node, **found}, text + (f": {found['reason']}" if found["reason"] else ""), as_json=cluster.as_json)
@@ -158,7 +158,9 @@ def _follow(namespace: str, node: str, ordinal: int | None, *, erase: bool, wait
                 done = sum(one["bytes"] for one in disks if "rebuild" not in one)
                 draw(done + sum(r["bytes_done"] for r in known), done + sum(r["bytes"] for r in known))
 
-        return run_async(_replace_disks(namespace, node, ordinal, erase=erase, wait=wait, on_poll=on_poll))
+        return with_store(
+            namespace, lambda store: _replace_disks(store, node, ordinal, erase=erase, wait=wait, on_poll=on_poll)
+        )
 
 
 # ---------------------------------------------------------------- work
@@ -190,25 +192,22 @@ class Replacement:
         return all(disk["state"] == "serving" for disk in self.disks)
 
 
-async def _list_disks(namespace: str) -> tuple[list[ListedDisk | SilentNode], dict[int, str]]:
+async def _list_disks(store: ClusterStore) -> tuple[list[ListedDisk | SilentNode], dict[int, str]]:
     """List all disks of all cold nodes, each with its `node`; a node that does not respond has one without a disk.
 
-    Also return the URL of each group that is in an object store. Raises Unavailable when there is no such cluster.
+    Also return the URL of each group that is in an object store.
     """
     import asyncio
 
-    from ...actors.client.connection import connect_async
-
-    async with await connect_async(namespace=namespace) as store:
-        topology = store.view.routing.topology
-        urls = {group: prefix.url for group in topology.all_cold_groups if (prefix := topology.prefix_of(group))}
-        names = [name for group in topology.all_cold_groups if group not in urls for name in topology.cold_nodes(group)]
-        found = await asyncio.gather(*(_disks_or_reason(store, name) for name in names))
-        return [disk for disks in found for disk in disks], urls
+    topology = store.view.routing.topology
+    urls = {group: prefix.url for group in topology.all_cold_groups if (prefix := topology.prefix_of(group))}
+    names = [name for group in topology.all_cold_groups if group not in urls for name in topology.cold_nodes(group)]
+    found = await asyncio.gather(*(_disks_or_reason(store, name) for name in names))
+    return [disk for disks in found for disk in disks], urls
 
 
 async def _replace_disks(
-    namespace: str, node: str, ordinal: int | None, *, erase: bool, wait: bool, on_poll: DiskProgress
+    store: ClusterStore, node: str, ordinal: int | None, *, erase: bool, wait: bool, on_poll: DiskProgress
 ) -> Replacement:
     """Make a node replace one disk, or all that do not serve (`ALL`; with `erase` also those that do).
 
@@ -217,41 +216,37 @@ async def _replace_disks(
     """
     import asyncio
 
-    from ...actors.client.connection import connect_async
     from ...cluster.messages import DiskReplace
 
     began_s = time.monotonic()
-    async with await connect_async(namespace=namespace) as store:
-        disks = await _disks_of(store, node)
-        if ordinal is not ALL and not 0 <= ordinal < len(disks):
-            raise InvalidRequest(f"disk {ordinal}: {node} has disks 0 to {len(disks) - 1}")
-        chosen = [ordinal] if ordinal is not ALL else [d["disk"] for d in disks if erase or d["state"] != "serving"]
-        for number in chosen:
-            if erase or disks[number]["state"] != "replacing":
-                await _ask(store, node, DiskReplace(number, erase))
-        selected = range(len(disks)) if ordinal is ALL else [ordinal]
-        result = Replacement(node, chosen)
-        while True:
-            result.disks = [disk for disk in await _disks_with_retries(store, node) if disk["disk"] in selected]
-            on_poll(result.disks)
-            if not wait or result.done or result.failed:
-                break
-            await asyncio.sleep(_POLL_S)
-        result.seconds = time.monotonic() - began_s
-        return result
+    disks = await _disks_of(store, node)
+    if ordinal is not ALL and not 0 <= ordinal < len(disks):
+        raise InvalidRequest(f"disk {ordinal}: {node} has disks 0 to {len(disks) - 1}")
+    chosen = [ordinal] if ordinal is not ALL else [d["disk"] for d in disks if erase or d["state"] != "serving"]
+    for number in chosen:
+        if erase or disks[number]["state"] != "replacing":
+            await _ask(store, node, DiskReplace(number, erase))
+    selected = range(len(disks)) if ordinal is ALL else [ordinal]
+    result = Replacement(node, chosen)
+    while True:
+        result.disks = [disk for disk in await _disks_with_retries(store, node) if disk["disk"] in selected]
+        on_poll(result.disks)
+        if not wait or result.done or result.failed:
+            break
+        await asyncio.sleep(_POLL_S)
+    result.seconds = time.monotonic() - began_s
+    return result
 
 
-async def _retry_disk(namespace: str, node: str, ordinal: int) -> list[DiskStatus]:
+async def _retry_disk(store: ClusterStore, node: str, ordinal: int) -> list[DiskStatus]:
     """Make a node check a disk that is out of service again; return the new state of all its disks.
 
     Raises InvalidRequest, Unavailable.
     """
-    from ...actors.client.connection import connect_async
     from ...cluster.messages import DiskRetry
 
-    async with await connect_async(namespace=namespace) as store:
-        await _ask(store, node, DiskRetry(ordinal))
-        return await _disks_of(store, node)
+    await _ask(store, node, DiskRetry(ordinal))
+    return await _disks_of(store, node)
 
 
 async def _ask(store: ClusterStore, node: str, message: Message) -> Message:

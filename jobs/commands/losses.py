@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING, Any
 
 from ...cluster.keys import main_table, owner_text, split_timeline
 from ...cluster.support.formatting import count, text_fields
-from .common import ClusterOptions, one_line, run_async, show
+from .common import ClusterOptions, one_line, show, with_store
 
 if TYPE_CHECKING:
     from ...cluster.admin.losses import LossReport
     from ...cluster.backup.dependents import LostItem, Mending
+    from ...cluster.connection.cluster_store import ClusterStore
     from ...cluster.messages import ItemCounts
 
 _AGAIN = "run `timetier repair --accept-loss` again"
@@ -49,28 +50,26 @@ class _Result:
 def accept_loss(cluster: ClusterOptions, *, dry_run: bool) -> int:
     """Run the command, and return its exit status."""
     cluster.reach()
-    return 0 if run_async(_run(cluster, dry_run=dry_run)).ok else 1
+    return 0 if with_store(cluster.namespace, lambda store: _run(store, cluster, dry_run=dry_run)).ok else 1
 
 
-async def _run(cluster: ClusterOptions, *, dry_run: bool) -> _Result:
-    from ...actors.client.connection import connect_async
+async def _run(store: ClusterStore, cluster: ClusterOptions, *, dry_run: bool) -> _Result:
     from ...cluster.admin.kept_files import find_kept_files
     from ...cluster.admin.losses import find_losses, mark_mended
     from ...cluster.backup.dependents import mend_dependents
     from ...cluster.scripting.drive import drive
 
-    async with await connect_async(namespace=cluster.namespace) as store:
-        topology = store.view.routing.topology
-        carrier = store.carrier
-        report = await drive(find_losses(topology, accepts=not dry_run), carrier)
-        mending = await drive(mend_dependents(store.view, [] if dry_run else report.unmended), carrier)
-        result = _Result(report, mending, dry_run, await drive(find_kept_files(topology), carrier))
-        if not mending.advice:
-            result.unmarked = await drive(mark_mended(topology, mending.mended), carrier)
-        show(_result_json(result), "\n".join(_result_lines(result)), as_json=cluster.as_json)
-        if mending.advice:  # only now, so that no kill loses it; the exit status is 1 anyway
-            await drive(mark_mended(topology, mending.mended), carrier)
-        return result
+    topology = store.view.routing.topology
+    carrier = store.carrier
+    report = await drive(find_losses(topology, accepts=not dry_run), carrier)
+    mending = await drive(mend_dependents(store.view, [] if dry_run else report.unmended), carrier)
+    result = _Result(report, mending, dry_run, await drive(find_kept_files(topology), carrier))
+    if not mending.advice:
+        result.unmarked = await drive(mark_mended(topology, mending.mended), carrier)
+    show(_result_json(result), "\n".join(_result_lines(result)), as_json=cluster.as_json)
+    if mending.advice:  # only now, so that no kill loses it; the exit status is 1 anyway
+        await drive(mark_mended(topology, mending.mended), carrier)
+    return result
 
 
 # ---------------------------------------------------------------- JSON

@@ -58,7 +58,7 @@ def cold_prefix(url: str | None, endpoint: str, region: str) -> ObjectPrefix | N
     help="Maximum copy rate per node, in MiB/s or with a unit: 10MB/s. Alone, it changes the limit of the "
     "move under way, and 0 removes that limit.",
 )
-@timeout_option("added nodes")
+@timeout_option("for added nodes")
 @cluster_options
 def scale(
     cache_nodes: int | None,
@@ -122,7 +122,7 @@ def scale(
 
 def _order_command(name: str, help_text: str) -> click.Command:
     @click.command(name, help=help_text)
-    @timeout_option("the cluster")
+    @timeout_option("for the cluster")
     @cluster_options
     def command(timeout_s: float, cluster: ClusterOptions) -> int:
         cluster.enter()

@@ -12,7 +12,7 @@ from ...cluster.errors import InvalidRequest, Unavailable
 from ...cluster.node_names import in_tiers
 from ...cluster.status.cold import FileChecks, ObjectStoreStatus, RepairStatus, RoundFigures, ScrubStatus
 from ...cluster.status.nodes import NodeStatus
-from .common import ByteRate, ClusterOptions, cluster_options, one_line, progress, run_async, show, table_of
+from .common import ByteRate, ClusterOptions, cluster_options, one_line, progress, show, table_of, with_store
 from .verify import check_files
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ def scrub(
         raise click.UsageError("--mb-per-s sets the rate of a new round: add --now")
 
     cluster.reach()
-    states = run_async(_run(cluster.namespace, node, begin, mb_per_s or 0.0))
+    states = with_store(cluster.namespace, lambda store: _run(store, node, begin, mb_per_s or 0.0))
     good = all(map(_is_good, states.values()))
     show({"ok": good, "nodes": states}, scrub_text(states), as_json=cluster.as_json)
     return 0 if good else 1
@@ -113,19 +113,17 @@ def scrub_text(states: dict[str, ScrubState]) -> str:
 # ---------------------------------------------------------------- work
 
 
-async def _run(namespace: str, node: str | None, begin: bool, mb_per_s: float) -> dict[str, ScrubState]:
-    from ...actors.client.connection import connect_async
+async def _run(store: AsyncStore, node: str | None, begin: bool, mb_per_s: float) -> dict[str, ScrubState]:
 
-    async with await connect_async(namespace=namespace) as store:
-        nodes = _selected_nodes(store, node)
-        if not begin:
-            return await _scrub_states(store, nodes)
-        files = await check_files(store)  # a round reads only the files that are there
-        with progress("checking bytes") as advance:
-            states = await scrub_now(store, nodes, mb_per_s, advance)
-        if files is not None and files.problem and all(map(_is_good, states.values())):
-            raise Unavailable(f"no damage was found, but files may be missing: {files.problem}")
-        return states
+    nodes = _selected_nodes(store, node)
+    if not begin:
+        return await _scrub_states(store, nodes)
+    files = await check_files(store)  # a round reads only the files that are there
+    with progress("checking bytes") as advance:
+        states = await scrub_now(store, nodes, mb_per_s, advance)
+    if files is not None and files.problem and all(map(_is_good, states.values())):
+        raise Unavailable(f"no damage was found, but files may be missing: {files.problem}")
+    return states
 
 
 async def scrub_now(

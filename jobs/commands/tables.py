@@ -9,13 +9,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 from click.core import ParameterSource
 
+from ...cluster.keys import table_bytes
 from ...cluster.support import formatting
-from .common import ClusterOptions, cluster_options, note, progress, run_async, show, table_of
+from .common import ClusterOptions, cluster_options, note, progress, show, table_of, with_store
 
 if TYPE_CHECKING:
     from ...cluster.catalog.expiry_counts import ItemsOlderThan
     from ...cluster.catalog.table_drop import DroppedTable
     from ...cluster.catalog.table_listing import TableFacts, TableSize
+    from ...cluster.connection.cluster_store import ClusterStore
 
 
 Policy = dict[str, Any]
@@ -47,7 +49,7 @@ def tables(context: click.Context, cluster: ClusterOptions) -> None:
         return
     cluster.reach()
 
-    found, were_set = run_async(_all_tables(cluster.namespace))
+    found, were_set = with_store(cluster.namespace, _all_tables)
     headings = ["table", "owners", "items", "bytes", *(field.replace("_", " ") for field in _FIELDS), "policy from"]
     text = table_of(headings, [_row(one, were_set) for one in found]) if found else "there is no table yet"
     show({"tables": [_fields(one, were_set) for one in found]}, text, as_json=cluster.as_json)
@@ -128,7 +130,7 @@ def set_command(
     cluster.reach()
 
     wanted = None if as_configured else changes
-    plan = run_async(_plan_change(cluster.namespace, name, wanted, correct_unit=correct_unit))
+    plan = with_store(cluster.namespace, lambda store: _plan_change(store, name, wanted, correct_unit=correct_unit))
     warnings = [f"table {name} is new: did you mean {' or '.join(plan.similar)}?"] if plan.similar else []
     warnings += [_expiring_text(plan)] if plan.expiring else []
     warnings += [_too_long_text(plan)] if plan.too_long else []
@@ -139,7 +141,10 @@ def set_command(
             raise click.UsageError(f"{what}: --json requires --yes")
         note("\n".join(warnings))
         click.confirm("change the policy?", abort=True, err=True)
-    run_async(_set_table(cluster.namespace, name, wanted, plan, correct_unit=correct_unit))
+    with_store(
+        cluster.namespace,
+        lambda store: store.change_policy(name, wanted, is_empty=plan.is_empty, corrects_unit=correct_unit),
+    )
     found = {"table": name, "before": plan.before, "after": plan.after}
     show(found, f"table {name}: {_differences_text(plan)}", as_json=cluster.as_json)
 
@@ -161,7 +166,8 @@ def drop_command(name: str, yes: bool, cluster: ClusterOptions) -> None:
     cluster.reach()
 
     if not yes:
-        size = run_async(_plan_drop(cluster.namespace, name))
+        table_bytes(name)
+        size = with_store(cluster.namespace, lambda store: _plan_drop(store, name))
         about = "" if size.exact else "about "
         note(
             f"table {name} has {about}{sum(size.items):,} items of {size.owners:,} owners, "
@@ -169,7 +175,7 @@ def drop_command(name: str, yes: bool, cluster: ClusterOptions) -> None:
         )
         click.confirm("delete them for ever?", abort=True, err=True)
     with progress("dropping buckets") as advance:
-        dropped, has_policy = run_async(_drop_table(cluster.namespace, name, advance))
+        dropped, has_policy = with_store(cluster.namespace, lambda store: _drop_table(store, name, advance))
     verb = "was" if dropped.timelines == 1 else "were"
     lines = [f"table {name} is dropped: {formatting.count(dropped.timelines, 'timeline')} {verb} deleted"]
     if has_policy:
@@ -201,17 +207,13 @@ class PolicyEdit(NamedTuple):
     idle: int = 0
 
 
-async def _all_tables(namespace: str) -> tuple[list[TableFacts], dict[str, Policy]]:
+async def _all_tables(store: ClusterStore) -> tuple[list[TableFacts], dict[str, Policy]]:
     """Return the tables, and the policies that were set. Raises Unavailable."""
-    from ...actors.client.connection import connect_async
-
-    async with await connect_async(namespace=namespace) as store:
-        return await store.tables(), await store.router_call("set_tables")
+    return await store.tables(), await store.router_call("set_tables")
 
 
-async def _plan_change(namespace: str, name: str, changes: Policy | None, *, correct_unit: bool) -> PolicyEdit:
+async def _plan_change(store: ClusterStore, name: str, changes: Policy | None, *, correct_unit: bool) -> PolicyEdit:
     """Return what a change would do. `changes`: None to follow the configuration again. Raises InvalidRequest."""
-    from ...actors.client.connection import connect_async
     from ...cluster.catalog.expiry_counts import count_expiring
     from ...cluster.catalog.new_tables import similar_names
     from ...cluster.catalog.table_listing import written_tables
@@ -219,51 +221,35 @@ async def _plan_change(namespace: str, name: str, changes: Policy | None, *, cor
     from ...cluster.router.state.table_policies import stricter_limits
     from ...cluster.scripting.drive import drive
 
-    async with await connect_async(namespace=namespace) as store:
-        written = await drive(written_tables(store.view, with_emptied=True), store.carrier)
-        is_empty, configured = name not in written, store.view.routing.topology.tables
-        similar = similar_names(name, {*written, *configured}) if is_empty and name not in configured else []
-        before, after = await store.router_call("plan_table", name, changes, is_empty or correct_unit)
-        if is_empty or after is None:
-            return PolicyEdit(before, after, is_empty, similar, [], None)
-        limits = stricter_limits(None if before is None else TableConfig(**before), TableConfig(**after))
-        counts = count_expiring(store.view, name, after["timestamp_unit"], limits)
-        expiring, too_long, idle = await drive(counts, store.carrier)
-        at_us = (await store.sink_outlook()).next_at_us if expiring or too_long or idle else None
-        return PolicyEdit(before, after, is_empty, similar, expiring, at_us, too_long, idle)
+    written = await drive(written_tables(store.view, with_emptied=True), store.carrier)
+    is_empty, configured = name not in written, store.view.routing.topology.tables
+    similar = similar_names(name, {*written, *configured}) if is_empty and name not in configured else []
+    before, after = await store.router_call("plan_table", name, changes, is_empty or correct_unit)
+    if is_empty or after is None:
+        return PolicyEdit(before, after, is_empty, similar, [], None)
+    limits = stricter_limits(None if before is None else TableConfig(**before), TableConfig(**after))
+    counts = count_expiring(store.view, name, after["timestamp_unit"], limits)
+    expiring, too_long, idle = await drive(counts, store.carrier)
+    at_us = (await store.sink_outlook()).next_at_us if expiring or too_long or idle else None
+    return PolicyEdit(before, after, is_empty, similar, expiring, at_us, too_long, idle)
 
 
-async def _plan_drop(namespace: str, name: str) -> TableSize:
+async def _plan_drop(store: ClusterStore, name: str) -> TableSize:
     """Return about how much a drop would delete. Raises InvalidRequest if there is no such table."""
-    from ...actors.client.connection import connect_async
     from ...cluster.catalog.table_drop import require_table
     from ...cluster.catalog.table_listing import table_size
-    from ...cluster.keys import table_bytes
     from ...cluster.scripting.drive import drive
 
-    table_bytes(name)
-    async with await connect_async(namespace=namespace) as store:
-        await drive(require_table(store.view, name), store.carrier)
-        return await drive(table_size(store.view, name), store.carrier)
+    await drive(require_table(store.view, name), store.carrier)
+    return await drive(table_size(store.view, name), store.carrier)
 
 
-async def _drop_table(namespace: str, name: str, progress: Callable[[int, int], None]) -> tuple[DroppedTable, bool]:
+async def _drop_table(
+    store: ClusterStore, name: str, progress: Callable[[int, int], None]
+) -> tuple[DroppedTable, bool]:
     """Drop a table. Return also whether it still has a policy of its own."""
-    from ...actors.client.connection import connect_async
-
-    async with await connect_async(namespace=namespace) as store:
-        dropped = await store.drop_table(name, progress=progress)
-        return dropped, name in store.view.routing.topology.tables
-
-
-async def _set_table(
-    namespace: str, name: str, changes: Policy | None, plan: PolicyEdit, *, correct_unit: bool
-) -> None:
-    """Change a policy. Raises InvalidRequest, Unavailable."""
-    from ...actors.client.connection import connect_async
-
-    async with await connect_async(namespace=namespace) as store:
-        await store.change_policy(name, changes, is_empty=plan.is_empty, corrects_unit=correct_unit)
+    dropped = await store.drop_table(name, progress=progress)
+    return dropped, name in store.view.routing.topology.tables
 
 
 # ---------------------------------------------------------------- output

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from ...cluster.support import formatting
-from .common import ClusterOptions, cluster_options, note, show
+from .common import ClusterOptions, cluster_options, show, tell, timeout_option
 
 if TYPE_CHECKING:
     from ...actors.control.upgrade import FinishResult, UpgradeResult
@@ -17,15 +17,7 @@ if TYPE_CHECKING:
 @click.option("--finish", is_flag=True, help="Allow the new release's formats and keys. This can't be undone.")
 @click.option("--undo", is_flag=True, help="Return to the release before the upgrade.")
 @click.option("--force", is_flag=True, help="Also stop nodes whose group has no redundancy. Calls may wait or fail.")
-@click.option(
-    "--timeout",
-    "timeout_s",
-    metavar="SECONDS",
-    type=click.FloatRange(min=1.0),
-    default=600.0,
-    show_default=True,
-    help="How long to wait for each step.",
-)
+@timeout_option("for each step", default_s=600.0)
 @cluster_options
 def upgrade(finish: bool, undo: bool, force: bool, timeout_s: float, cluster: ClusterOptions) -> None:
     """Move the cluster to this release, without an outage.
@@ -40,9 +32,6 @@ def upgrade(finish: bool, undo: bool, force: bool, timeout_s: float, cluster: Cl
         raise click.UsageError("--finish stops no node, and can't be forced")
     cluster.enter()
     from ...actors.control.upgrade import finish_upgrade, upgrade_cluster
-
-    def tell(text: str) -> None:
-        note(formatting.one_line(text))
 
     if finish:
         done = finish_upgrade(cluster.namespace, timeout_s=timeout_s, tell=tell)

@@ -13,13 +13,14 @@ from click.core import ParameterSource
 from ...cluster.errors import Unavailable
 from ...cluster.support.formatting import count, text_fields
 from . import losses
-from .common import ClusterOptions, bytes_text, cluster_options, one_line, progress, run_async, show, table_of, warn
+from .common import ClusterOptions, bytes_text, cluster_options, one_line, progress, show, table_of, warn, with_store
 
 if TYPE_CHECKING:
     from ...cluster.admin.compare import Difference
     from ...cluster.admin.stored_files import StoredFiles
-    from ...cluster.admin.verify import VerifyProgress, VerifyReport, VerifySettings
+    from ...cluster.admin.verify import VerifyReport, VerifySettings
     from ...cluster.client.store import AsyncStore
+    from ...cluster.connection.cluster_store import ClusterStore
     from ..differing_items import DifferingItem, ItemCopy
 
 
@@ -121,19 +122,19 @@ def repair(
         if trust is not None:
             raise click.UsageError("--from-backup repairs no replicas: leave out --trust")
         cluster.enter()
-        return run_async(_repair_objects(from_backup, dry_run, cluster))
+        return _repair_objects(from_backup, dry_run, cluster)
     what = "comparing" if dry_run else "repairing"
     return _run(what, table, timelines_per_s, named, not dry_run, cluster, trust)
 
 
-async def _repair_objects(uri: str, dry_run: bool, cluster: ClusterOptions) -> int:
-    from ...actors.client.connection import connect_async
+def _repair_objects(uri: str, dry_run: bool, cluster: ClusterOptions) -> int:
     from ...cluster.backup.object_repair import repair_objects
     from ...cluster.backup.target import Target
 
     backups = Target.of(uri)
-    async with await connect_async(namespace=cluster.namespace) as store:
-        report = await repair_objects(store.view, store.carrier, backups, dry_run=dry_run)
+    report = with_store(
+        cluster.namespace, lambda store: repair_objects(store.view, store.carrier, backups, dry_run=dry_run)
+    )
     lines = [f"{'to be put' if dry_run else 'put'} back: {one_line(name)}" for name in report.repaired]
     lines += [f"NOT put back: {one_line(name)}: {one_line(why)}" for name, why in report.failed.items()]
     if report.problem:
@@ -159,18 +160,12 @@ def _run(
     is_given = click.get_current_context().get_parameter_source("timelines_per_s") is not ParameterSource.DEFAULT
     settings = VerifySettings(timelines_per_s=timelines_per_s, named=named, trusted=trusted, limits_all_groups=is_given)
     with progress(f"{what} buckets") as advance:
-        report, files = run_async(
-            _compare(
-                cluster.namespace,
-                table=table,
-                mend=mend,
-                settings=settings,
-                progress=lambda p: advance(p.buckets_done, p.buckets),
-            )
+        report, files = with_store(
+            cluster.namespace, lambda store: _compare(store, table, settings, advance, mend=mend)
         )
     found, text = _report_json(report), _differences(report)
     if items:
-        for at, listed in run_async(_find_items(cluster.namespace, report, items)).items():
+        for at, listed in with_store(cluster.namespace, lambda store: _find_items(store, report, items)).items():
             found["differences"][at] |= _items_json(listed)
             text += _items_text(report.differences[at], listed)
     text += _summary_text(report)
@@ -182,47 +177,43 @@ def _run(
 
 
 async def _compare(
-    namespace: str,
-    *,
-    table: str | None = None,
-    mend: bool = False,
-    settings: VerifySettings | None = None,
-    progress: Callable[[VerifyProgress], None] = lambda _: None,
+    store: ClusterStore, table: str | None, settings: VerifySettings, advance: Callable[[int, int], None], *, mend: bool
 ) -> tuple[VerifyReport, StoredFiles | None]:
-    """Compare all replicas of the cluster in a Ray namespace, repair differences if `mend`, and `check_files`.
+    """Compare all replicas, repair differences if `mend`, and `check_files`.
 
-    Raises Unavailable when there is no such cluster, InvalidRequest when it has no such table or nothing to compare.
+    Raises InvalidRequest when the cluster has no such table or nothing to compare.
     """
-    from ...actors.client.connection import connect_async
     from ...cluster.admin.verify import verify_in_shares
 
-    async with await connect_async(namespace=namespace) as store:
-        encoded = None
-        if table is not None:
-            store.table(table)
-            encoded = table.encode()
-        runner = await store.runner(warn)
-        report = await verify_in_shares(
-            runner, store.view, settings=settings, table=encoded, mend=mend, progress=progress
-        )
-        return report, await check_files(store, encoded)
+    encoded = None
+    if table is not None:
+        store.table(table)
+        encoded = table.encode()
+    runner = await store.runner(warn)
+    report = await verify_in_shares(
+        runner,
+        store.view,
+        settings=settings,
+        table=encoded,
+        mend=mend,
+        progress=lambda p: advance(p.buckets_done, p.buckets),
+    )
+    return report, await check_files(store, encoded)
 
 
-async def _find_items(namespace: str, report: VerifyReport, limit: int) -> dict[int, list[DifferingItem] | str]:
+async def _find_items(store: ClusterStore, report: VerifyReport, limit: int) -> dict[int, list[DifferingItem] | str]:
     """Return the differing items, or why they are unknown, by the index of their difference."""
-    from ...actors.client.connection import connect_async
     from ...cluster.scripting.drive import drive
     from ..differing_items import differing_items
 
     found: dict[int, list[DifferingItem] | str] = {}
-    async with await connect_async(namespace=namespace) as store:
-        for at, difference in enumerate(report.differences):
-            if difference.kind == "differs" and difference.table:
-                script = differing_items(store.view.routing.topology, difference, limit)
-                try:
-                    found[at] = await drive(script, store.carrier)
-                except Unavailable as error:
-                    found[at] = error.message
+    for at, difference in enumerate(report.differences):
+        if difference.kind == "differs" and difference.table:
+            script = differing_items(store.view.routing.topology, difference, limit)
+            try:
+                found[at] = await drive(script, store.carrier)
+            except Unavailable as error:
+                found[at] = error.message
     return found
 
 

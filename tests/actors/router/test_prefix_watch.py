@@ -25,7 +25,7 @@ from timetier.cluster.carriers.base import Carrier
 from timetier.cluster.scripting.drive import run_from_thread
 from timetier.cluster.scripting.view import View
 from timetier.cluster.support.task_runner import TaskRunner
-from timetier.jobs.commands import adopt
+from timetier.jobs.commands import adopt, common
 from timetier.jobs.commands.common import ClusterOptions
 
 pytestmark = pytest.mark.long
@@ -90,7 +90,7 @@ def test_a_copy_has_an_alarm_until_its_operator_agrees_to_adopt(
 
             monkeypatch.setattr(connection, "connect_async", connect_async)
             monkeypatch.setattr(ClusterOptions, "enter", lambda _: None)
-            monkeypatch.setattr(adopt, "run_async", lambda work: run_from_thread(loop, work))
+            monkeypatch.setattr(common, "run_async", lambda work: run_from_thread(loop, work))
             before = dict(stores[URL].objects)
             declined = await run(answer="n\n")
             assert (declined.exit_code, (await run("--json")).exit_code) == (1, 2)

@@ -257,12 +257,6 @@ class _Statuses:
     def __init__(self, tiers: ThreeTiers) -> None:
         self.view, self.carrier, self._cluster = tiers.store.view, tiers.store.carrier, tiers.storage
 
-    async def __aenter__(self) -> _Statuses:
-        return self
-
-    async def __aexit__(self, *exc: object) -> None:
-        pass
-
     async def status(self) -> dict[str, Any]:
         away = {name: {"state": "unreachable"} for name in self._cluster.topology.node_names()}
         return {"nodes": away | {name: node.status() for name, node in self._cluster.nodes.items()}}
@@ -358,7 +352,7 @@ def test_bytes_count_once_and_requests_are_those_that_the_store_got(tmp_path: Pa
     run(tmp_path, body)
 
 
-def test_both_kinds_are_shown_during_a_move(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_both_kinds_are_shown_during_a_move(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
         cluster = tiers.storage
         assert await check_files(tiers.store) is None
@@ -385,14 +379,11 @@ def test_both_kinds_are_shown_during_a_move(tmp_path: Path, monkeypatch: pytest.
         assert re.search(r"^cold +3 .*\nobject store +1 ", survey_text(found, PRICES, cluster.topology), re.MULTILINE)
         assert status_of(tiers)["alarms"] == []
 
-        async def connect_async(namespace: str) -> _Statuses:
-            return _Statuses(tiers)
-
-        monkeypatch.setattr("timetier.actors.client.connection.connect_async", connect_async)
-        disks, urls = await disk._list_disks("n")
+        store: Any = _Statuses(tiers)
+        disks, urls = await disk._list_disks(store)
         assert ([one["node"] for one in disks], urls) == (cluster.topology.cold_nodes(0), {1: PREFIX.url})
         check_cold_node(cluster.topology, "cold-0-1")
         with pytest.raises(InvalidRequest, match=f"cold-1-1 has no disks: .* object store {PREFIX.url}"):
-            await disk._retry_disk("n", "cold-1-1", 0)
+            await disk._retry_disk(store, "cold-1-1", 0)
 
     run(tmp_path, body, on_disks=True)
