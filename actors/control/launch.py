@@ -65,7 +65,6 @@ def start_cluster(
     *,
     namespace: str | None = None,
     data_dir: Path | None = None,
-    address: str | None = None,
     timeout_s: float = 600.0,
     progress: Progress | None = None,
     one_machine: bool = False,
@@ -95,7 +94,7 @@ def start_cluster(
         config = config.model_copy(update={"namespace": cluster_namespace, "data_dir": folder})
     deadline = time.monotonic() + timeout_s
     report = progress or (lambda done, total, what: None)
-    connect_ray(address, data_dir=folder)
+    connect_ray(data_dir=folder)
     ray_internals.check(ray_internals.StartupPhase.CLUSTER)
     revive_stranded(cluster_namespace)
     if not (has_zones or one_machine) and find_actor(ROUTER, cluster_namespace) is None:
@@ -136,7 +135,7 @@ def await_conversion(router: Any, timeout_s: float, tell: Callable[[str], None])
             tell(f"note: large values of an earlier release may not be converted yet: {error.message}")
 
 
-def stop_cluster(namespace: str = "timetier", *, address: str | None = None) -> list[str]:
+def stop_cluster(namespace: str = "timetier") -> list[str]:
     """Stop the actors of this cluster and its sink, and nothing else; data is kept.
 
     Return the sorted names of the actors that ran. Raises Unavailable when one does not end.
@@ -144,7 +143,7 @@ def stop_cluster(namespace: str = "timetier", *, address: str | None = None) -> 
     This must work on a cluster of an earlier version, too, since that is how it is upgraded. So it relies only on
     the actors' names and `stop`, and passes no arguments.
     """
-    connect_ray(address)
+    connect_ray()
     names = running_actors(namespace)
     stop_autoscaler(namespace)  # first, since it starts nodes
     stop_gateways(namespace)  # their last requests need the nodes

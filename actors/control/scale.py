@@ -43,7 +43,6 @@ def scale_cluster(
     namespace: str = "timetier",
     *,
     cache_nodes: int,
-    address: str | None = None,
     timeout_s: float = 120.0,
     progress: Progress | None = None,
 ) -> ScaledCluster:
@@ -53,7 +52,7 @@ def scale_cluster(
     for an invalid number.
     """
     deadline = time.monotonic() + timeout_s
-    router = running_router(namespace, address)
+    router = running_router(namespace)
     if Config.from_json(call_actor(router, "config")).cache.follows_load:
         changed = _order_autoscaler(namespace, cache_nodes, deadline)
     else:
@@ -76,7 +75,6 @@ def scale_storage(
     *,
     groups: int,
     mb_per_s: float = 0.0,
-    address: str | None = None,
     timeout_s: float = 600.0,
     progress: Progress | None = None,
 ) -> BucketMoveStatus:
@@ -89,7 +87,7 @@ def scale_storage(
     the former number removes the new groups.
     """
     deadline = time.monotonic() + timeout_s
-    router = running_router(namespace, address)
+    router = running_router(namespace)
     config, topology, places = admit(router, "admit_storage_groups", groups)
     if topology.storage_groups == groups and (topology.growth is None or topology.growth.done):
         remove_surplus(namespace)  # nodes of groups that had been admitted, but never got a bucket
@@ -100,19 +98,13 @@ def scale_storage(
 
 
 def order_bucket_mover(
-    namespace: str,
-    what: str,
-    groups: int = 0,
-    mb_per_s: float = 0.0,
-    *,
-    address: str | None = None,
-    timeout_s: float = 60.0,
+    namespace: str, what: str, groups: int = 0, mb_per_s: float = 0.0, *, timeout_s: float = 60.0
 ) -> BucketMoveStatus:
     """Have the actor `mover` change the rebalancing: "scale", "rate", "pause", "resume" or "roll back".
 
     Return the new state. Raises InvalidRequest if that is impossible, Unavailable.
     """
-    running_router(namespace, address)
+    running_router(namespace)
     deadline = time.monotonic() + timeout_s
     ticket, who = secrets.token_hex(8), "the mover"
     # The order itself is sent once: a second "roll back" would undo the first.

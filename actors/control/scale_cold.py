@@ -33,7 +33,6 @@ def scale_cold(
     groups: int | None = None,
     to: ObjectPrefix | Literal["disks"] | None = None,
     mb_per_s: float = 0.0,
-    address: str | None = None,
     timeout_s: float = 600.0,
     progress: Progress | None = None,
 ) -> BlockMoveStatus:
@@ -46,7 +45,7 @@ def scale_cold(
     nothing has moved then, and a call with the former values removes the new groups.
     """
     deadline = time.monotonic() + timeout_s
-    router = running_router(namespace, address)
+    router = running_router(namespace)
     topology = current_topology(router)
     groups, prefix = _goal(topology, groups, to)
     topology.admitting_cold(groups, prefix)  # raises InvalidRequest, before a store is touched
@@ -92,14 +91,12 @@ def _goal(
     return groups or len(topology.goal_cold_groups), prefix
 
 
-def order_block_mover(
-    namespace: str, what: str, mb_per_s: float = 0.0, *, address: str | None = None
-) -> BlockMoveStatus:
+def order_block_mover(namespace: str, what: str, mb_per_s: float = 0.0) -> BlockMoveStatus:
     """Apply "pause", "resume" or "roll back" to the current rebalancing, or set its "rate". Return the new state.
 
     Raises InvalidRequest if no blocks are to move, Unavailable.
     """
-    return _order(running_router(namespace, address), namespace, what, mb_per_s=mb_per_s)
+    return _order(running_router(namespace), namespace, what, mb_per_s=mb_per_s)
 
 
 def _order(

@@ -77,13 +77,13 @@ def find_actor(name: str, namespace: str) -> Any:
         return None
 
 
-def running_router(namespace: str, address: str | None = None, *, must_respond: bool = True) -> Any:
+def running_router(namespace: str, *, must_respond: bool = True) -> Any:
     """Connect to Ray and return the Router.
 
     Raises Unavailable if no cluster is running, ConfigError if it runs another version. Without `must_respond`, a
     Router that hangs or restarts is returned too, after a few seconds.
     """
-    connect_ray(address)
+    connect_ray()
     router = find_actor(ROUTER, namespace)
     if router is None:
         if find_actor(CHANGE_LOCK, namespace) is not None:

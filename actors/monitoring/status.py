@@ -57,7 +57,6 @@ logger = logging.getLogger(__name__)
 def cluster_status(
     namespace: str = "timetier",
     *,
-    address: str | None = None,
     patience_s: float = STATUS_S,
     data_dir: Path | None = None,
 ) -> ClusterStatus:
@@ -69,7 +68,7 @@ def cluster_status(
 
     It works wherever a client does. Raises ConfigError for a cluster of a more distant release.
     """
-    connect_ray(address)
+    connect_ray()
     helpers = (MOVER, BLOCK_MOVER, AUTOSCALER, DASHBOARD)  # they don't always run
     actors = running_actors(namespace)
     running = [name for name in actors if name not in helpers and not is_gateway(name)]
@@ -240,9 +239,9 @@ def actor_statuses(
     return found
 
 
-def rebalancing_status(namespace: str = "timetier", *, address: str | None = None) -> BucketMoveStatus:
+def rebalancing_status(namespace: str = "timetier") -> BucketMoveStatus:
     """Return the progress of the last change of the number of storage groups; `state` is "none" if there was none."""
-    router = running_router(namespace, address)
+    router = running_router(namespace)
     topology = current_topology(router)
     rebalancing = topology.growth
     if rebalancing is None:
@@ -254,9 +253,9 @@ def rebalancing_status(namespace: str = "timetier", *, address: str | None = Non
     return describe(rebalancing, len(moving_buckets(static_map, rebalancing.low, rebalancing.high)))
 
 
-def cold_rebalancing_status(namespace: str = "timetier", *, address: str | None = None) -> BlockMoveStatus:
+def cold_rebalancing_status(namespace: str = "timetier") -> BlockMoveStatus:
     """Return the progress of the last change of the number of cold groups; `state` is "none" if there was none."""
-    router = running_router(namespace, address)
+    router = running_router(namespace)
     topology = current_topology(router)
     rebalancing = topology.cold_growth
     if rebalancing is None:

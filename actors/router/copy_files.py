@@ -19,7 +19,7 @@ from ...cluster.errors import Unavailable
 from ...cluster.identity.folder_identity import IDENTITY_FILE, Refused, is_in_use, nodes_with_data
 from ...cluster.identity.homes import MARKS, Folders
 from ...cluster.placement.topology_codec import decode_topology_file
-from ...cluster.support.durable_file import private_opener, write_durably
+from ...cluster.support.durable_file import entries_of, private_opener, write_durably
 from ...cluster.support.own_folder import FolderLost, OwnFolder
 from ..runtime.folder_search import own_disk
 from ..runtime.ray_nodes import ray_session
@@ -102,10 +102,10 @@ class CopyFiles:
 
     def scan(self) -> Found:
         """Return all traces of a cluster, for a Router that has no state. Raises OSError."""
-        files = [_read(path) for path in _listed(self._folder) if path.suffix == ".copy"]
+        files = [_read(path) for path in entries_of(self._folder) if path.suffix == ".copy"]
         return Found(
             [file.kept.copy for file in files if file is not None and file.kept.copy is not None],
-            [path.read_bytes() for path in _listed(self._folder) if path.suffix == ".map"],
+            [path.read_bytes() for path in entries_of(self._folder) if path.suffix == ".map"],
             nodes_with_data(self._data_dir),
         )
 
@@ -121,14 +121,6 @@ def is_marked(data_dir: Path, node: str, cluster_id: str) -> bool:
     return (data_dir / MARKS / node).exists() and Folders(node, cluster_id, {"here": own_disk(data_dir)}).is_marked(
         "here"
     )
-
-
-def _listed(folder: Path) -> list[Path]:
-    """Unlike `glob`, this does not take a folder that can't be read for an empty one."""
-    try:
-        return sorted(folder.iterdir())
-    except FileNotFoundError:
-        return []
 
 
 def _read(path: Path) -> _File | None:

@@ -12,18 +12,16 @@ from typing import NamedTuple
 import msgspec
 
 from ..blocks.link import RECORDS_AT, Link, decode_link
-from ..errors import TimeTierError
 from ..keys import bucket_of, item_key, system_timeline
-from ..messages import PUT, pack_i64
+from ..messages import pack_i64
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..timelines.internal import Internal
 from ..transport.read_requests import ReadQueries
-from ..transport.reads_and_writes import WriteRequest, read_pages, write
+from ..transport.single_calls import put_items, read_stored_pages
 
 _LINKS_A_PAGE = 16
 _MOST_BYTES = 8 << 20  # of links in memory, unless one bucket has more
-_NOTES_AT_ONCE = 1_000
 
 
 class BucketLinks(NamedTuple):
@@ -40,10 +38,8 @@ def read_links(view: View, table: bytes, buckets: range) -> Script[dict[int, Buc
     bounds = {system_timeline(bucket): b"" for bucket in buckets}
     while bounds:
         queries = ReadQueries(list(bounds), list(bounds.values()), [_LINKS_A_PAGE] * len(bounds))
-        pages = yield from read_pages(view, queries, view.settings.timeout_s, own=True)
+        pages = yield from read_stored_pages(view, queries, view.settings.timeout_s)
         bounds = {}
-        if pages.errors:
-            raise pages.errors[min(pages.errors)]
         for timeline, version, items, more in zip(
             queries.timelines, pages.versions, pages.items, pages.more, strict=True
         ):
@@ -95,11 +91,5 @@ def note_files(view: View, links: Iterable[Link]) -> Script[None]:
     groups = {
         block.file: routing.cold_group_with(link.bucket, link.cold_group) for link in links for block in link.blocks
     }
-    files = sorted(groups)
-    for start in range(0, len(files), _NOTES_AT_ONCE):
-        part = files[start : start + _NOTES_AT_ONCE]
-        keys, values = [item_key(0, file.encode()) for file in part], [b"%d" % groups[file] for file in part]
-        request = WriteRequest(notes_timeline(routing.topology.buckets), bytes((PUT,)) * len(part), keys, values)
-        (outcome,) = yield from write(view, [request], view.settings.timeout_s)
-        if isinstance(outcome, TimeTierError):
-            raise outcome
+    notes = [(file.encode(), b"%d" % group) for file, group in sorted(groups.items())]
+    yield from put_items(view, notes_timeline(routing.topology.buckets), 0, notes)

@@ -27,8 +27,8 @@ from ..scripting.view import View
 from ..timelines.erasures import ErasedOwner, Records, decode_record, erasures_in, record_key, rows_of_ids
 from ..timelines.internal import Internal
 from ..transport.read_requests import ReadQueries
-from ..transport.reads_and_writes import read_items, read_pages
-from ..transport.single_calls import put_items, read_stored, read_version, write_one
+from ..transport.reads_and_writes import read_items
+from ..transport.single_calls import put_items, read_stored, read_stored_pages, read_version, write_one
 from ..transport.spans import TimelineSpan, read_span
 from ..transport.write_requests import WriteRequest
 
@@ -143,9 +143,7 @@ def read_all_records(view: View) -> Script[Records]:
     before = b""
     while True:
         queries = ReadQueries([erased_timeline(view)], [before], [_PAGE_ITEMS])
-        pages = yield from read_pages(view, queries, view.settings.timeout_s, own=True)
-        if pages.errors:
-            raise pages.errors[0]
+        pages = yield from read_stored_pages(view, queries, view.settings.timeout_s)
         records.update((item.id, item.value) for item in pages.items[0])
         if not pages.more[0]:
             return records

@@ -25,6 +25,7 @@ from ..support.backoff import Backoff
 from ..support.counters import Counters
 from ..support.formatting import seconds
 from ..support.task_runner import TaskRunner
+from .base_service import listing_of
 from .disk import OPENING, RETRY_AFTER_S, STATES, Disk
 from .disk_lanes import DiskLanes
 from .file_store import FileStore
@@ -222,13 +223,7 @@ class DiskManager:
         disk.require()
         if disk.ordinal == self._erasing:
             raise Unavailable(f"disk {disk.ordinal}: {ERASING}", retry_after_s=RETRY_AFTER_S)
-        entries, more = self._store.list_files(message.cursor, disk=message.disk)
-        return Files(
-            names=[entry.name for entry in entries],
-            sizes=pack_i64([entry.size for entry in entries]),
-            ages_s=pack_i64([entry.age_s for entry in entries]),
-            more=more,
-        )
+        return listing_of(*self._store.list_files(message.cursor, disk=message.disk))
 
     # ------------------------------------------------------------ replacing
 

@@ -19,8 +19,7 @@ from ..scripting.effects import Script
 from ..scripting.view import View
 from ..timelines.erasures import decode_record, record_key
 from ..transport.read_requests import ReadQueries
-from ..transport.reads_and_writes import read_pages
-from ..transport.single_calls import read_stored, read_version
+from ..transport.single_calls import read_stored, read_stored_pages, read_version
 
 
 def changes_without_erased(view: View, table: bytes, cursor: str | None) -> Script[ChangesPage]:
@@ -56,11 +55,9 @@ def _erased_by(view: View, table: str, versions: Mapping[bytes, int], erasures: 
         return []
     # A record alone must hide nothing: after a restore from survivors, its version may be given to another write.
     timelines = [timeline_key(table.encode(), owner, view.routing.topology.buckets) for owner in erased]
-    pages = yield from read_pages(
-        view, ReadQueries(timelines, [b""] * len(erased), [1] * len(erased)), timeout_s, own=True
+    pages = yield from read_stored_pages(
+        view, ReadQueries(timelines, [b""] * len(erased), [1] * len(erased)), timeout_s
     )
-    if pages.errors:
-        raise pages.errors[min(pages.errors)]
     return [
         owner
         for at, (owner, version) in enumerate(erased.items())

@@ -12,7 +12,7 @@ blocks of one time lie all over their file. So there a fragment is one range of 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -103,25 +103,14 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(list[LiveBlock])
 
 
-def live_blocks(
-    view: View,
-    table: bytes,
-    settings: OverlaySettings | None = None,
-    progress: Callable[[int, int], None] = lambda _done, _total: None,
-) -> Script[list[Fragment]]:
-    """Return the live blocks of a table as fragments, oldest first. `progress`: (buckets done, buckets).
-
-    Raises Unavailable, ProtocolError.
-    """
+def live_blocks(view: View, table: bytes, settings: OverlaySettings | None = None) -> Script[list[Fragment]]:
+    """Return the live blocks of a table as fragments, oldest first. Raises Unavailable, ProtocolError."""
     settings = settings or OverlaySettings()
     builder = _FragmentBuilder(settings)
-    total, done = view.routing.topology.buckets, 0
     for buckets in parts_of(view, settings):
         for facts in (yield from read_overlays(view, table, buckets, settings)):
             _refuse_chunks(facts)
             builder.add(blocks_of(facts), view.routing)
-        done += len(buckets)
-        progress(done, total)
     return builder.fragments()
 
 

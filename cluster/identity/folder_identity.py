@@ -34,7 +34,7 @@ from typing import Any
 
 from ..errors import TimeTierError
 from ..gates import GatedFormat
-from ..support.durable_file import TEMPORARY_SUFFIX, make_folder_durably, write_durably
+from ..support.durable_file import TEMPORARY_SUFFIX, entries_of, make_folder_durably, write_durably
 from ..support.own_folder import FolderLock, FolderLost, OwnFolder, is_locked
 from ..support.system_calls import read_from_disk
 from ..support.system_entries import SYSTEM_ENTRIES
@@ -245,11 +245,7 @@ def has_identity(folder: Path) -> bool:
 
 def nodes_with_data(data_dir: Path) -> list[str]:
     """Return the sorted names of the nodes' folders that are formatted. Others are not looked into. Raises OSError."""
-    try:
-        paths = sorted(data_dir.iterdir())
-    except FileNotFoundError:
-        return []
-    return [path.name for path in paths if _OF_A_NODE.match(path.name) and has_identity(path)]
+    return [path.name for path in entries_of(data_dir) if _OF_A_NODE.match(path.name) and has_identity(path)]
 
 
 def open_identity(folder: Path, cluster_id: str, node: str, *, may_format: bool, may_learn: bool = False) -> Identity:

@@ -14,6 +14,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
+from ..support.durable_file import entries_of
 from .lines import FILE_NAME, FOLDER, LEVELS, Event, files_of, parse
 
 _CHUNK_BYTES = 64 << 10
@@ -48,10 +49,7 @@ class Found(NamedTuple):
 def read_folder(data_dir: Path, query: Query, places: Mapping[bytes, int]) -> Found:
     """Read the logs of a data folder. `places`: how far each file was read before. Raises OSError."""
     folder = data_dir / FOLDER
-    try:
-        nodes = sorted({name[1] for path in folder.iterdir() if (name := FILE_NAME.fullmatch(path.name))})
-    except FileNotFoundError:
-        nodes = []
+    nodes = sorted({name[1] for path in entries_of(folder) if (name := FILE_NAME.fullmatch(path.name))})
     files: dict[bytes, tuple[int, list[Event]]] = {}
     for node in filter(query.selects, nodes):
         left = query.last

@@ -42,8 +42,8 @@ from ..scripting.effects import Script, Sleep
 from ..support import formatting
 from ..transport.pages import Page, to_pages
 from ..transport.read_requests import ReadQueries
-from ..transport.reads_and_writes import WriteRequest, read_pages, write
-from ..transport.single_calls import read_stored
+from ..transport.reads_and_writes import WriteRequest, write
+from ..transport.single_calls import read_stored, read_stored_pages
 from ..transport.write_requests import wipe_of
 from .file_state import (
     InspectedFile,
@@ -468,9 +468,7 @@ def _take_notes(run: SinkRun, garbage: GarbageCollector, timeline: bytes) -> Scr
 
 def _read_notes(run: SinkRun, timeline: bytes, before: bytes) -> Script[Page]:
     queries = ReadQueries([timeline], [before], [_NOTES_PER_PAGE])
-    results = yield from read_pages(run.view, queries, run.settings.write_timeout_s, own=True)
-    if results.errors:
-        raise results.errors[0]
+    results = yield from read_stored_pages(run.view, queries, run.settings.write_timeout_s)
     return to_pages(results)[0]
 
 

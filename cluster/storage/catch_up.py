@@ -12,9 +12,9 @@ from typing import TypeVar
 
 from ..errors import ProtocolError, Unavailable
 from ..keys import bucket_of
-from ..messages import AskChanged, AskChosen, ChangedList, ChosenList, Failure, unpack_i64
+from ..messages import AskChanged, AskChosen, ChangedList, ChosenList, unpack_i64
 from ..replica.replica import Replica
-from ..scripting.effects import Call, CallFailed, Script, Sleep
+from ..scripting.effects import Call, Script, Sleep, reason_of
 from .rejoin.script import ReplicaStep
 
 L = TypeVar("L", ChangedList, ChosenList)
@@ -84,11 +84,8 @@ def _take(step: ReplicaStep, window: _Window, pairs: list[tuple[bytes, int]]) ->
 def _ask(node: str, query: AskChanged | AskChosen, want: type[L]) -> Script[L]:
     """Return a peer's response. Raises Unavailable."""
     (answer,) = yield [Call(node, query, CALL_S)]
-    if isinstance(answer, CallFailed):
-        raise Unavailable(f"{node}: {answer.reason}")
     if not isinstance(answer, want):
-        reason = answer.message if isinstance(answer, Failure) else f"unexpected response: {type(answer).__name__}"
-        raise Unavailable(f"{node}: {reason}")
+        raise Unavailable(f"{node}: {reason_of(answer)}")
     return answer
 
 

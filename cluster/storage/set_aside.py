@@ -19,7 +19,7 @@ import secrets
 import shutil
 from pathlib import Path
 
-from ..support.durable_file import make_folder_durably, sync_folder, write_durably
+from ..support.durable_file import entries_of, make_folder_durably, sync_folder, write_durably
 from .data_folder import ENGINE_FOLDER
 from .rocksdb.engine import DAMAGED_FOLDER
 
@@ -35,7 +35,7 @@ def kept_files(data_folder: Path) -> list[Path]:
 
 def keep_waiting_files(data_folder: Path, current_engine: str) -> None:
     """Durably keep all that waits: it is unknown which file has the rows that are given up. Raises OSError."""
-    for entry in _entries(data_folder):
+    for entry in entries_of(data_folder):
         if _ENGINE.fullmatch(entry.name) and entry.name != current_engine:
             folder = data_folder / f"{DAMAGED_FOLDER}-{secrets.token_hex(4)}"
             make_folder_durably(folder)
@@ -61,7 +61,7 @@ def remove_waiting_files(data_folder: Path) -> None:
 
 def _folders(data_folder: Path) -> list[Path]:
     found = []
-    for entry in _entries(data_folder):
+    for entry in entries_of(data_folder):
         if _MOVED_UP.fullmatch(entry.name):
             found.append(entry)
         elif _ENGINE.fullmatch(entry.name):
@@ -70,15 +70,7 @@ def _folders(data_folder: Path) -> list[Path]:
 
 
 def _set_aside(folder: Path) -> list[Path]:
-    return [entry for entry in _entries(folder) if entry.suffix == ".sst" or _ENGINE.fullmatch(entry.name)]
-
-
-def _entries(folder: Path) -> list[Path]:
-    """Unlike `glob`, this does not take a folder that can't be read for an empty one."""
-    try:
-        return sorted(folder.iterdir())
-    except FileNotFoundError:
-        return []
+    return [entry for entry in entries_of(folder) if entry.suffix == ".sst" or _ENGINE.fullmatch(entry.name)]
 
 
 def _is_kept(path: Path) -> bool:

@@ -132,6 +132,17 @@ def make_folder_durably(folder: Path, *, mode: int = 0o700) -> None:
             raise
 
 
+def entries_of(folder: Path) -> list[Path]:
+    """Return the sorted entries of a folder, none if it is missing. Raises OSError.
+
+    Unlike `glob`, this does not take a folder that can't be read for an empty one.
+    """
+    try:
+        return sorted(folder.iterdir())
+    except FileNotFoundError:
+        return []
+
+
 def missing_folders(folder: Path) -> list[Path]:
     """Return the missing ones of a folder and its parents, outermost first."""
     missing = [step for step in (folder, *folder.parents) if not step.exists()]

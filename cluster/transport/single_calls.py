@@ -9,7 +9,7 @@ from ..keys import MIN_TIMESTAMP, item_key, timestamp_floor
 from ..messages import PUT
 from ..scripting.effects import Script
 from ..scripting.view import View
-from .read_requests import ItemResults, ReadQueries
+from .read_requests import ItemResults, PageResults, ReadQueries
 from .reads_and_writes import read_items, read_pages, write
 from .write_requests import WriteRequest
 
@@ -51,10 +51,15 @@ def read_stored(view: View, timelines: list[bytes], keys: list[bytes], timeout_s
     return found
 
 
+def read_stored_pages(view: View, queries: ReadQueries, timeout_s: float) -> Script[PageResults]:
+    """Read pages as they are stored. These reads don't count as an application's."""
+    found = yield from read_pages(view, queries, timeout_s, own=True)
+    if found.errors:
+        raise found.errors[min(found.errors)]
+    return found
+
+
 def read_version(view: View, timeline: bytes, timeout_s: float) -> Script[int]:
     """Return the version of a timeline."""
     empty_page = ReadQueries([timeline], [timestamp_floor(MIN_TIMESTAMP)], [1])
-    found = yield from read_pages(view, empty_page, timeout_s, own=True)
-    if found.errors:
-        raise found.errors[0]
-    return found.versions[0]
+    return (yield from read_stored_pages(view, empty_page, timeout_s)).versions[0]

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
+from support.write_limits import limits_of
 from timetier import Expired, WriteManyError
-from timetier.cluster.client.table import limits_of
 
 from .checked import checked
 from .model import DAY_S, START_S

@@ -25,7 +25,7 @@ from ...timelines.packed_items import Item
 from ...timelines.times import MICROSECONDS
 from ...transport.pages import Page, to_pages
 from ...transport.read_requests import ReadQueries
-from ...transport.reads_and_writes import read_pages
+from ...transport.single_calls import read_stored_pages
 from .revocations import Revocations
 from .rights import ALL_TABLES, Rights, check_prefix, check_subject
 from .subject_rates import SubjectRates
@@ -227,9 +227,7 @@ async def _read_page(store: AsyncStore, bound: bytes, limit: int) -> Page:
     """Read a page directly, bypassing the store's request queues (lanes), which are long on a busy gateway."""
     view = store.view
     queries = ReadQueries([tokens_timeline(view.routing.topology.buckets)], [bound], [limit])
-    pages = await drive(read_pages(view, queries, view.settings.timeout_s, own=True), store.carrier)
-    if pages.errors:
-        raise pages.errors[0]
+    pages = await drive(read_stored_pages(view, queries, view.settings.timeout_s), store.carrier)
     return to_pages(pages)[0]
 
 

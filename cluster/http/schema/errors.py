@@ -6,7 +6,6 @@ error status, the write may have been applied.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Annotated, Any
 
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -163,11 +162,11 @@ def problem_of(error: TimeTierError) -> Problem:
     return Problem(code_of(error)[0], message, **fields)
 
 
-def error_of(problem: Problem, result_of: Callable[[Any], Any] = lambda result: result) -> TimeTierError:
-    """Return the Python error. `result_of` converts each `types.Appended`, `Item` or `Page` among its `results`."""
+def error_of(problem: Problem) -> TimeTierError:
+    """Return the Python error. Its `results` are `types.Appended`, `Item` or `Page`, as they came."""
     fields = {name: value for name in _FIELDS if (value := getattr(problem, name)) is not UNSET}
     if problem.results is not UNSET:
-        fields["results"] = [_result(outcome, result_of) for outcome in problem.results]
+        fields["results"] = [_result(outcome) for outcome in problem.results]
     if (item := problem.item) is not UNSET:
         fields["owner"] = item.owner_base64 if item.owner is UNSET else item.owner
         fields |= {"timestamp": int(item.timestamp), "id": joined("id", item.id, item.id_base64, b"")}
@@ -190,10 +189,9 @@ def _outcome_of(result: Any) -> Outcome:
     return Outcome(appended=results.appended(result))
 
 
-def _result(outcome: Outcome, result_of: Callable[[Any], Any]) -> Any:
+def _result(outcome: Outcome) -> Any:
     if outcome.error is not UNSET:
         return error_of(outcome.error)
     if outcome.version is not UNSET:
         return outcome.version
-    found = outcome.appended or outcome.item or outcome.page
-    return result_of(found) if found else None
+    return outcome.appended or outcome.item or outcome.page or None

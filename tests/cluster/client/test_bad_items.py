@@ -9,8 +9,8 @@ import pytest
 import timetier
 from clusters.sync_tiers import blocking_tiers
 from servers.gateway import serve_gateway
+from support.write_limits import limits_of
 from timetier import Forbidden, InvalidRequest, Put, Rejected, WriteManyError
-from timetier.cluster.client.table import limits_of
 from timetier.cluster.config.tables import TableConfig
 
 pytestmark = pytest.mark.medium
