@@ -23,8 +23,8 @@ from ..replica.state.rows import ROW_HEAD_BYTES
 from ..scripting.shares import ProgressSum, Runner, Share, Site, divided
 from ..timelines.heads import MARKER, head_of
 from .cold_files import check_cold_file
-from .format import MANIFEST, REFERENCED, BackupPart, ColdFile, Manifest
-from .reader import ColdSource, links_of, read_group_rows, read_part
+from .format import MANIFEST, REFERENCED, BackupPart, ColdFile, Manifest, read_group_rows
+from .reader import ColdSource, links_of, read_part
 from .salvage import describe_losses
 from .spool import spool_file
 from .table_items import TableItems
@@ -153,8 +153,9 @@ class _Check:
 
     async def _check_parts(self) -> _PartsRead:
         manifest, read = self.manifest, _PartsRead(self.report)
-        works = [partial(_read_parts, self.target, its, manifest.buckets) for its in self._divided(manifest.parts)]
-        for one in await self.runner.results(self._shares("parts", works)):
+        shares = divided(manifest.parts, manifest.storage_groups)
+        works = [partial(_read_parts, self.target, its, manifest.buckets) for its in shares]
+        for one in await self._results("parts", works):
             self.report.add(one.report)
             read.large_tables |= one.large_tables
             read.ends += one.ends
@@ -168,7 +169,7 @@ class _Check:
         works = [
             partial(_read_files, source.narrowed(its), {name: blocks.get(name, []) for name in its}) for its in shares
         ]
-        for one in await self.runner.results(self._shares("cold files", works)):
+        for one in await self._results("cold files", works):
             self.report.add(one)
 
     async def _check_large_values(self, source: ColdSource, read: _PartsRead) -> None:
@@ -176,7 +177,7 @@ class _Check:
         parts = [part for part, ends in zip(self.manifest.parts, read.ends, strict=True) if ends]
         ends = [one for one in read.ends if one]
         starts = [at for at in range(len(parts)) if not at or ends[at - 1][1] != ends[at][0]]
-        firsts = [its[0] for its in self._divided(starts)]
+        firsts = [its[0] for its in divided(starts, self.manifest.storage_groups)]
         works = [
             partial(
                 _join_large_values,
@@ -187,17 +188,15 @@ class _Check:
             )
             for first, end in zip(firsts, [*firsts[1:], len(parts)], strict=True)
         ]
-        for one in await self.runner.results(self._shares("large values", works)):
+        for one in await self._results("large values", works):
             self.report.add(one)
 
-    def _divided(self, things: Sequence[T]) -> list[Sequence[T]]:
-        return divided(things, self.manifest.storage_groups)
-
-    def _shares(self, what: str, works: Sequence[Callable[[Site], Awaitable[T]]]) -> list[Share[T]]:
-        return [
+    async def _results(self, what: str, works: Sequence[Callable[[Site], Awaitable[T]]]) -> list[T]:
+        shares = [
             Share(f"check of a backup's {what} {number}", work, (), self.needs, self.progress.of_share())
             for number, work in enumerate(works, 1)
         ]
+        return await self.runner.results(shares)
 
 
 async def _read_parts(target: Target, parts: Sequence[BackupPart], buckets: int, site: Site) -> _PartsRead:
@@ -260,21 +259,16 @@ async def _join_large_values(
     """Join each visible large value of these tables, and compare it with the checksum in its head."""
     report = CheckReport("", "")
 
-    def join_next(items: TableItems) -> bool:
-        timelines = items.next_timelines()
-        for timeline in timelines:
-            for head in filter(None, (head_of(value) for _, value in items.items(timeline))):
-                report.large_values += 1
-                try:
-                    items.large_value(timeline, head)
-                except Corrupt as error:
-                    report.add_error(error)
-        return bool(timelines)
-
     def join_all() -> None:
         with closing(source), closing(TableItems(target, manifest, source, tables, None)) as items:
-            while not is_over.is_set() and join_next(items):
-                pass
+            while not is_over.is_set() and (timelines := items.next_timelines()):
+                for timeline in timelines:
+                    for head in filter(None, (head_of(value) for _, value in items.items(timeline))):
+                        report.large_values += 1
+                        try:
+                            items.large_value(timeline, head)
+                        except Corrupt as error:
+                            report.add_error(error)
 
     is_over = threading.Event()
     try:

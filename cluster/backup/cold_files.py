@@ -48,6 +48,7 @@ _SILENT_S = 25.0  # of a group, after which no further attempt begins: a backup 
 _LAST_PIECE_TIMEOUT_FACTOR = 6  # answered only after an fsync and reading the whole file again
 
 F = TypeVar("F")
+M = TypeVar("M", bound=Message)
 
 RateLimiter = Callable[[int], Awaitable[None]]
 """Called with the number of bytes transferred; returns when more may follow."""
@@ -230,8 +231,7 @@ class ColdTier:
         """Return the buckets that a file has blocks of; None if no node tells."""
         for node in sorted(self.nodes(group), key=self._view.is_suspect):
             with suppress(TimeTierError):
-                if isinstance(facts := await self._call(node, FileInfo(file)), FileFacts):
-                    return unpack_u32(facts.buckets)
+                return unpack_u32((await self._ask(node, FileInfo(file), FileFacts)).buckets)
         return None
 
     # ------------------------------------------------------------ in
@@ -289,10 +289,7 @@ class ColdTier:
     async def _disk_of(self, file: ColdFile, nodes: list[str], having: list[str]) -> int:
         """Return the disk's ordinal, the same on all nodes; if a node already has the file, its disk decides."""
         if having:
-            facts = await self._call(having[0], FileInfo(file.name))
-            if not isinstance(facts, FileFacts):
-                raise ProtocolError(f"{having[0]}: unexpected response to FileInfo")
-            return facts.disk
+            return (await self._ask(having[0], FileInfo(file.name), FileFacts)).disk
         return await drive(choose_disk(nodes, file.name, file.size, self._settings), self._carrier)
 
     async def _send(self, node: str, file: ColdFile, disk: int, pieces: Iterator[bytes]) -> None:
@@ -319,9 +316,7 @@ class ColdTier:
             found: dict[str, int] = {}
             cursor, more = "", True
             while more:
-                answer = await self._call(node, FileList(cursor))
-                if not isinstance(answer, Files):
-                    raise ProtocolError(f"{node}: unexpected response to FileList")
+                answer = await self._ask(node, FileList(cursor), Files)
                 found.update(zip(answer.names, unpack_i64(answer.sizes), strict=True))
                 more = answer.more and bool(answer.names) and answer.names[-1] > cursor
                 cursor = answer.names[-1] if answer.names else cursor
@@ -331,14 +326,16 @@ class ColdTier:
     async def _size(self, node: str, file: str) -> int:
         """Return the size of a file by reading one byte of it; 0 if it is missing."""
         try:
-            piece = await self._call(node, FileRead(file, 0, 1))
+            return (await self._ask(node, FileRead(file, 0, 1), FilePiece)).size
         except Corrupt as error:
             if _is_missing(error):
                 return 0
             raise
-        if not isinstance(piece, FilePiece):
-            raise ProtocolError(f"{node}: unexpected response to FileRead")
-        return piece.size
+
+    async def _ask(self, node: str, message: Message, want: type[M]) -> M:
+        if not isinstance(answer := await self._call(node, message), want):
+            raise ProtocolError(f"{node}: unexpected response to {type(message).__name__}")
+        return answer
 
     async def _call(self, node: str, message: Message, timeout_factor: int = 1) -> Message:
         try:

@@ -9,7 +9,7 @@ from typing import Any
 
 from ..errors import Corrupt, InvalidRequest
 from ..keys import is_internal, is_parts_table
-from .format import COPIED, MANIFEST, Manifest, read_timelines, timelines_in
+from .format import COPIED, MANIFEST, Manifest, SavedTimeline, read_timelines, saved_timelines
 from .reader import ColdSource, backup_folders, complete_backups, read_manifest, require_all
 from .salvage import describe_losses
 from .table_items import TableItems
@@ -87,7 +87,8 @@ def latest_with_items(target: Target, like: Manifest, table: str, owner: bytes |
 
 
 def _has_items(target: Target, manifest: Manifest, table: str, owner: bytes | None) -> bool:
-    if not any(may and one == table and owner in (None, other) for one, other, may in _timelines(target, manifest)):
+    chosen = (one for one in timelines_of_users(target, manifest) if one.table == table and owner in (None, one.owner))
+    if not any(_may_have_items(one.version, one.wiped, one.items) for one in chosen):
         return False
     if manifest.cold != COPIED:  # its blocks can't be read from here
         return True
@@ -99,12 +100,9 @@ def _has_items(target: Target, manifest: Manifest, table: str, owner: bytes | No
     return False
 
 
-def _timelines(target: Target, manifest: Manifest) -> Iterator[tuple[str, bytes, bool]]:
-    """Yield table and owner of the users' timelines, and whether each may have items. Reads no items."""
-    for part in manifest.parts:
-        for one in timelines_in(target.read(part.timelines), part.timelines.name):
-            if is_of_users(one["table"]):
-                yield one["table"], one["owner"], _may_have_items(one["version"], one["wiped"], one["items"])
+def timelines_of_users(target: Target, manifest: Manifest) -> Iterator[SavedTimeline]:
+    """Yield the timelines of applications in a backup."""
+    return (one for one in saved_timelines(target, manifest.parts) if is_of_users(one.table))
 
 
 def is_of_users(table: str) -> bool:

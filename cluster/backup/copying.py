@@ -34,12 +34,13 @@ from .dump import CutLost
 from .erased_names import Erased, find_erased
 from .format import BackupPart, SavedGroups
 from .group_dump import GroupsWriter
-from .held_up import unless_groups_are_absent, while_checked
+from .held_up import require_groups, while_checked
 from .order import BackupOrder
 from .part_index import PartIndex, index_parts
 from .survivors import LoneReplica, Survey
 
 RENEW_S = 5.0
+_GROUPS_EVERY_S = 10.0
 _SPARE_CUTS = 8  # beside one for each storage node, which a rolling restart may cost
 _PAUSE_S, _LONGEST_PAUSE_S = 0.2, 10.0
 
@@ -66,7 +67,7 @@ class BackupCopier:
     earlier_parts: Sequence[BackupPart]
     earlier_files: Earlier
     progress: Callable[[int, int, int], None]
-    copies: Copies = field(default_factory=Copies)
+    copies: Copies
     consumers: SavedGroups | None = None
     damage: str = ""
     cuts_lost: list[str] = field(default_factory=list)
@@ -78,7 +79,11 @@ class BackupCopier:
         """Return the results of the shares of buckets. Raises Unavailable, Corrupt."""
         if self.order.settings.from_survivors:
             return await self._copy_from_any_cut()
-        return await unless_groups_are_absent(self._copy_all(), self.view, self.carrier, self._needed_groups)
+        return await while_checked(self._copy_all(), self._require_groups, _GROUPS_EVERY_S)
+
+    async def _require_groups(self) -> None:
+        """Raises Unavailable, also for a group whose turn would come hours later."""
+        await require_groups(self.view, self.carrier, sorted(self._needed_groups()))
 
     def _needed_groups(self) -> set[int]:
         return {group for group, _ in self._unfinished}
@@ -123,17 +128,7 @@ class BackupCopier:
         named = await self._find_files({group: partial(find_files_of_cut, one, calls) for group, one in cut.items()})
         await self._copy_files(named)
         self._require_files(named)
-        groups = GroupsWriter(
-            self.view,
-            self.carrier,
-            order.target,
-            order.name,
-            self.survey.lone,
-            calls,
-            self.limiter,
-            cut,
-            self.writer.next_number,
-        )
+        groups = GroupsWriter(self.view, self.carrier, order, self.survey.lone, self.limiter, cut, self.writer)
         self.consumers = await groups.write()
         erased: Erased = {}
         # Survivors may have links and timelines of different times.
@@ -192,9 +187,7 @@ class BackupCopier:
                 some = whole._replace(buckets=BucketSet.of(its, topology.buckets).mask)
                 sources.append((group, replica, whole.nodes[replica], some))
         if len(sources) > 1 and self._index is None:
-            self._index = PartIndex(
-                await index_parts(self.runner, target, self.earlier_parts, len(named) or 1, self.needs)
-            )
+            self._index = await index_parts(self.runner, target, self.earlier_parts, len(named) or 1, self.needs)
             self.damage = next((error.message for error in self._index.errors if isinstance(error, Corrupt)), "")
         shares, progress = [], ProgressSum(self.progress)
         for group, replica, node, source in sources:

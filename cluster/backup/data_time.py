@@ -8,19 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from msgspec import UNSET, UnsetType
-
 from ..messages import ClockReading
-from ..scripting.clocks import MAX_DOWNTIME_US, MAX_STEP_US, unconfirmed_time
-from ..scripting.effects import Script
-from ..scripting.view import View
+from ..scripting.clocks import MAX_DOWNTIME_US, MAX_STEP_US
 from ..support import formatting
 from .format import Manifest
-
-
-def time_for_manifest(view: View) -> Script[int | UnsetType]:
-    """Return the `expected_us` of a backup that ends now."""
-    return (yield from unconfirmed_time(view)) or UNSET
 
 
 def time_to_expect(manifest: Manifest, readings: Iterable[ClockReading]) -> int:

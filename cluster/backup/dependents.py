@@ -177,18 +177,6 @@ def _check_claims(view: View, _timeline: bytes, mending: Mending) -> Script[None
         )
 
 
-def _mend_placement_log(view: View, _timeline: bytes, _mending: Mending) -> Script[None]:
-    yield from catch_up_with_nodes(view)
-
-
-def _mend_destinations(view: View, _timeline: bytes, _mending: Mending) -> Script[None]:
-    yield from expect_any_backup(view)
-
-
-def _distrust_copies(view: View, _timeline: bytes, _mending: Mending) -> Script[None]:
-    yield from distrust_copies(view)
-
-
 def _name_tokens(view: View, timeline: bytes, mending: Mending) -> Script[None]:
     """No other record tells which were revoked, and to remove them all would shut out every client."""
     names, span = [], TimelineSpan(timeline, b"", b"")
@@ -229,8 +217,8 @@ MENDS: Mapping[Internal, _Mend] = {
     Internal.DROPPED: _Mend(_find_dropped_files),
     Internal.CHUNKS: _Mend(_search_chunks),
     Internal.PREFIXES: _Mend(_check_claims),
-    Internal.PLACEMENT: _Mend(_mend_placement_log),
-    Internal.BACKUPS: _Mend(_mend_destinations),
+    Internal.PLACEMENT: _Mend(lambda view, _timeline, _mending: catch_up_with_nodes(view)),
+    Internal.BACKUPS: _Mend(lambda view, _timeline, _mending: expect_any_backup(view)),
     Internal.RESTORE: _Mend(_search_chunks),
     Internal.TOKENS: _Mend(_name_tokens),
     Internal.REVOKED: _Mend(
@@ -242,7 +230,7 @@ MENDS: Mapping[Internal, _Mend] = {
         advice="records of erased owners may be missing, so a restore may bring such owners back: take a backup now "
         "and remove the earlier ones, or repeat `timetier erase` after restoring one of those",
     ),
-    Internal.ERASURES: _Mend(_distrust_copies),
+    Internal.ERASURES: _Mend(lambda view, _timeline, _mending: distrust_copies(view)),
     Internal.PROBE: _Mend(),  # it has no items
     Internal.BATCHES: _Mend(
         note="a `write` that is repeated with its earlier idempotency key may fail, or store rows twice",

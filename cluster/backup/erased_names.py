@@ -17,22 +17,21 @@ from collections.abc import Mapping
 
 import msgspec
 
-from ..blocks.link import RECORDS_AT, Link, decode_link, encode_link
+from ..blocks.link import Link, encode_link
 from ..keys import (
     is_parts_table,
     is_system,
     main_table,
     main_timeline,
     parts_table,
-    split_item_key,
     split_timeline,
     timeline_hash,
 )
 from ..messages import PUT, TimelineState
-from ..replica.state.rows import VERSION_BYTES, decode_row, encode_row
+from ..replica.state.rows import encode_row, written_of
 from ..timelines.erasures import decode_record, record_id
-from .format import SavedGroups, StoredState
-from .reader import read_group_rows
+from .format import SavedGroups, StoredState, read_group_rows
+from .reader import link_in
 from .target import Target
 
 _State = TimelineState | StoredState
@@ -105,14 +104,10 @@ class NameFilter:
         )
 
     def _system_row(self, name: bytes, row: bytes) -> bytes:
-        written, kind, value = decode_row(row)
-        if kind != PUT or split_item_key(name[:-VERSION_BYTES])[0] == RECORDS_AT:
-            return row
-        link = decode_link(value)
-        if main_table(link.table) not in self._erased:
+        if (link := link_in(name, row)) is None or main_table(link.table) not in self._erased:
             return row
         if link.emptied:
             link = link.without_emptied()
-            row = encode_row(written, kind, encode_link(link))
+            row = encode_row(written_of(row), PUT, encode_link(link))
         self._links.setdefault(link.table, []).append(link)
         return row

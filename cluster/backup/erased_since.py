@@ -9,9 +9,8 @@ A survivor may have missed a deletion and have its id, and any cluster may lose 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable
 from itertools import takewhile
-from typing import NamedTuple
 
 import msgspec
 
@@ -37,10 +36,10 @@ from ..timelines.erasures import (
 )
 from ..transport.single_calls import read_version, write_all
 from ..transport.write_requests import wipe_of
-from .contents import is_of_users
+from .contents import timelines_of_users
 from .erasure_files import add_later, read_erased, read_records
 from .families import Families
-from .format import Manifest, read_timelines
+from .format import Manifest, SavedTimeline
 from .leases import cluster_tag
 from .lineage import continues
 from .reader import complete_backups
@@ -48,14 +47,6 @@ from .target import Target
 
 _NAMED = 10
 _WEEK_US = 7 * 86_400_000_000  # after which release 0.9 obeys a cluster that was marked as a drill
-
-
-class SavedTimeline(NamedTuple):
-    """A timeline of a backup. `wiped`: the version up to which it was emptied."""
-
-    table: str
-    owner: bytes
-    wiped: int
 
 
 class FolderErasures:
@@ -128,7 +119,7 @@ class ErasedSince:
         self.timelines: set[tuple[str, bytes]] = set()
         in_doubt: set[bytes] = set()
         if self.lacking or doubted or (manifest.is_from_survivors and self._own):
-            for one in saved_timelines(target, manifest):
+            for one in timelines_of_users(target, manifest):
                 if self._is_erased(one):
                     self.timelines.add((one.table, one.owner))
                 elif covers(doubted, one.table, one.owner):
@@ -142,12 +133,12 @@ class ErasedSince:
         self._version = 0  # of the running cluster's records, as last read
 
     def _is_erased(self, timeline: SavedTimeline) -> bool:
-        table, owner, wiped = timeline
+        table, owner = timeline.table, timeline.owner
         value = self._own.get(name := record_id(table, owner))
         is_in_doubt = self._manifest.is_from_survivors or value != self._saved.get(name)
         if value is None or not is_in_doubt or covers(self._of_others, table, owner):
             return covers(self._scopes, table, owner)
-        return wiped < decode_record(value).version - 1
+        return timeline.wiped < decode_record(value).version - 1
 
     def has(self, table: str, owner: bytes, into: str) -> bool:
         """Return whether the backup's items of a timeline must stay out of a table."""
@@ -180,18 +171,9 @@ class ErasedSince:
         yield from put_records(view, rows_of_ids(replaced | self.lacking) | records)
 
 
-def saved_timelines(target: Target, manifest: Manifest) -> Iterator[SavedTimeline]:
-    """Yield the timelines of applications in a backup. Blocks."""
-    for part in manifest.parts:
-        timelines = read_timelines(target.read(part.timelines), part.timelines.name)
-        for row in timelines.select(["table", "owner", "wiped", "before"]).to_pylist():
-            if not row.pop("before") and is_of_users(row["table"]):
-                yield SavedTimeline(**row)
-
-
 def name_owners(owners: Iterable[bytes]) -> str:
     """Name the first of some owners."""
-    ordered: Sequence[bytes] = sorted(owners)
+    ordered = sorted(owners)
     return first_of([owner_text(owner) for owner in ordered[:_NAMED]], len(ordered))
 
 

@@ -22,7 +22,7 @@ import msgspec
 
 from ..errors import Corrupt, Unavailable
 from ..timelines.erasures import ERASURE_IDS, Records, decode_record
-from .format import GroupRow, Manifest, decode_group_rows, encode_group_rows
+from .format import GroupRow, Manifest, encode_group_rows, read_group_rows
 from .leases import cluster_tag
 from .target import BackupFile, ListedFile, Target
 
@@ -76,11 +76,7 @@ def add_later(records: Records, others: Iterable[tuple[bytes, bytes]]) -> None:
 def read_erased(target: Target, manifest: Manifest) -> Iterator[tuple[bytes, bytes]]:
     """Yield the records that a backup has. Raises Corrupt, Unavailable."""
     for file in manifest.saved_groups.erased:
-        yield from _rows_of(target, file)
-
-
-def _rows_of(target: Target, file: BackupFile) -> list[tuple[bytes, bytes]]:
-    return [(row.id, row.value) for row in decode_group_rows(target.read(file), file.name)]
+        yield from ((row.id, row.value) for row in read_group_rows(target, file))
 
 
 def read_records(target: Target, tag: str) -> tuple[Records, list[str]]:
@@ -97,7 +93,7 @@ def _read(target: Target, files: Iterable[RecordFile]) -> tuple[Records, list[st
     damage = []
     for file in files:
         try:
-            add_later(records, _rows_of(target, file.stored))
+            add_later(records, ((row.id, row.value) for row in read_group_rows(target, file.stored)))
         except Corrupt as error:
             damage.append(error.message)
     return records, damage

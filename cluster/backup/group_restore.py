@@ -26,8 +26,7 @@ from ..scripting.effects import Script
 from ..scripting.view import View
 from ..timelines.erasures import digest_of
 from ..transport.single_calls import put_items
-from .format import Manifest, SavedGroup, timelines_in
-from .reader import read_group_rows
+from .format import Manifest, SavedGroup, read_group_rows, saved_timelines
 from .target import Target
 
 
@@ -156,9 +155,5 @@ def _release(group: Group, mark: str) -> Script[bool]:
 
 def _versions(target: Target, manifest: Manifest, group: SavedGroup) -> dict[bytes, int]:
     """Return the versions of the timelines of a group's table, by the digests of their owners."""
-    return {
-        digest_of(one["owner"]): one["version"]
-        for part in manifest.parts
-        for one in timelines_in(target.read(part.timelines), part.timelines.name)
-        if one["table"] == group.table
-    }
+    timelines = saved_timelines(target, manifest.parts)
+    return {digest_of(one.owner): one.version for one in timelines if one.table == group.table}

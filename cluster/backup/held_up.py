@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
 from ..admin.lasting_losses import lasting_loss
@@ -18,7 +18,6 @@ from .survivors import with_survivors_hint
 T = TypeVar("T")
 
 _POLL_S = 2.0
-_GROUPS_EVERY_S = 10.0
 _ANSWER_S = 15.0
 ABSENT_S = 15.0  # of attempts without a majority. So a backup gives up within a minute, but outlasts restarts of nodes.
 
@@ -43,13 +42,6 @@ async def unless_held_up(backup: Coroutine[Any, Any, T], view: View, carrier: Ca
     except Unavailable:
         await require_no_loss(view, carrier)
         raise
-
-
-async def unless_groups_are_absent(
-    work: Coroutine[Any, Any, T], view: View, carrier: Carrier, needed: Callable[[], Collection[int]]
-) -> T:
-    """Return the result of some work, or raise like `require_groups`: the turn of a group may come hours later."""
-    return await while_checked(work, lambda: require_groups(view, carrier, sorted(needed())), _GROUPS_EVERY_S)
 
 
 async def while_checked(

@@ -175,13 +175,10 @@ def kept_for_restore(target: Target, name: str, cluster_id: str) -> Iterator[boo
     Yield False if the lease can't be written: the right to read is enough for a restore.
     """
     lease = Lease(target, name, RESTORE, cluster_id)
-    try:
+    is_kept = is_over = False
+    with suppress(Unavailable):
         lease.begin()
-    except Unavailable:
-        is_kept = False
-    else:
         is_kept = True
-    is_over = False
     try:
         while is_being_pruned(target):
             time.sleep(_POLL_S)

@@ -8,53 +8,47 @@ the files that it had written. In another cluster they have other names, since b
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from dataclasses import dataclass
 
 import google_crc32c
 import msgspec
 
 from ..blocks.block import FileBuilder, checksum
-from ..blocks.link import FORMAT, RECORDS_AT, Link, decode_link, encode_link
-from ..errors import Corrupt, InvalidRequest
-from ..keys import split_item_key
+from ..blocks.link import FORMAT, Link, encode_link
+from ..errors import InvalidRequest
 from ..messages import PUT, TimelineState
 from ..placement.routing import Routing
-from ..replica.state.rows import VERSION_BYTES, decode_row, encode_row
+from ..replica.state.rows import encode_row, written_of
 from .cold_files import ColdTier, RateLimiter
 from .format import ColdFile, Manifest
-from .reader import ColdSource
+from .reader import ColdSource, link_in
 
 FILE_BYTES = 64 << 20
+_PIECE_BYTES = 2 << 20
 _RUN_BYTES = 40  # maximum length of a run's name
 
 
+@dataclass
 class LinkRewriter:
     """Copies blocks into files of the cluster's own cold groups. `files`: number of files written.
 
-    `name`: of the restore and its share, from which the names of the files follow.
+    `_name`: of the restore and its share, from which the names of the files follow.
     """
 
-    def __init__(
-        self,
-        routing: Routing,
-        manifest: Manifest,
-        name: str,
-        source: ColdSource,
-        cold: ColdTier,
-        limiter: RateLimiter,
-        file_bytes: int,
-    ) -> None:
+    _routing: Routing
+    _manifest: Manifest
+    _name: str
+    _source: ColdSource
+    _cold: ColdTier
+    _limiter: RateLimiter
+    _file_bytes: int
+
+    def __post_init__(self) -> None:
         self.files = 0
         self.nbytes = 0
-        self._routing = routing
-        self._manifest = manifest
-        self._source = source
-        self._cold = cold
-        self._limiter = limiter
-        self._file_bytes = file_bytes
         self._open: dict[tuple[bytes, int], FileBuilder] = {}
         self._begun = 0
-        place = f"{name} {routing.topology.cluster_id}"
+        place = f"{self._name} {self._routing.topology.cluster_id}"
         self._prefix = f"restored-{google_crc32c.value(place.encode()):08x}"
 
     async def rewrite(self, state: TimelineState) -> TimelineState:
@@ -68,16 +62,14 @@ class LinkRewriter:
             await self._write(place)
 
     async def _rewrite_row(self, name: bytes, row: bytes) -> bytes:
-        written, kind, value = decode_row(row)
-        if kind != PUT or split_item_key(name[:-VERSION_BYTES])[0] == RECORDS_AT:
+        if (link := link_in(name, row)) is None:
             return row
-        link = decode_link(value)
         if link.format != FORMAT:
             raise InvalidRequest(
                 f"the backup has cold blocks of format {link.format}, and files of this version have format {FORMAT}: "
                 "restore it to a cluster with as many cold groups as the backup was taken from"
             )
-        return encode_row(written, kind, encode_link(await self._rewrite_link(link)))
+        return encode_row(written_of(row), PUT, encode_link(await self._rewrite_link(link)))
 
     async def _rewrite_link(self, link: Link) -> Link:
         place = link.table, self._routing.cold_group_of(link.bucket)
@@ -86,9 +78,7 @@ class LinkRewriter:
             builder = self._open[place] = self._begin(*place)
         blocks = []
         for block in link.blocks:
-            data = await asyncio.to_thread(self._source.block, block.file, block.offset, block.length)
-            if len(data) != block.length or checksum(data) != block.crc:
-                raise Corrupt(f"cold file {block.file} of the backup is damaged: its block at {block.offset}")
+            data = await asyncio.to_thread(self._source.checked_block, block)
             blocks.append(
                 builder.add_encoded(
                     data,
@@ -123,11 +113,6 @@ class LinkRewriter:
             return
         data = await asyncio.to_thread(builder.finish)
         file = ColdFile(builder.file, len(data), checksum(data), place[1])
-        await self._cold.put(file, lambda: _pieces(data))
+        await self._cold.put(file, lambda: (data[at : at + _PIECE_BYTES] for at in range(0, len(data), _PIECE_BYTES)))
         self.files += 1
         self.nbytes += len(data)
-
-
-def _pieces(data: bytes) -> Iterator[bytes]:
-    for start in range(0, len(data), 2 << 20):
-        yield data[start : start + (2 << 20)]

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from ..errors import TimeTierError
 from ..keys import is_internal, main_table
 from .erasure_files import ERASED_FOLDER
-from .format import COLD_FOLDER, MANIFEST, PART_NAME, WRITER_PREFIX, decode_cold_files, decode_manifest, timelines_in
+from .format import COLD_FOLDER, MANIFEST, PART_NAME, WRITER_PREFIX, decode_manifest, read_cold_files, saved_timelines
 from .leases import BACKUP, is_lease, leases_in
 from .target import BackupFile, Target
 
@@ -100,16 +100,12 @@ class _Searcher:
 
         target, path = self._target, posixpath.join(folder, MANIFEST)
         manifest = decode_manifest(b"".join(target.raw_pieces(path)), path)
-        lists, cold_list = [here(part.timelines) for part in manifest.parts], here(manifest.cold_files)
-        has_owner = any(
-            one["owner"] == self._owner and self._counts(one["table"])
-            for file in lists
-            for one in timelines_in(target.read(file), file.name)
-        )
-        for file in decode_cold_files(target.read(cold_list), cold_list.name):
+        parts = [replace(part, timelines=here(part.timelines), items=here(part.items)) for part in manifest.parts]
+        has_owner = any(one.owner == self._owner and self._counts(one.table) for one in saved_timelines(target, parts))
+        for file in read_cold_files(target, replace(manifest, cold_files=here(manifest.cold_files))):
             self._covered.add(posixpath.join(posixpath.dirname(folder), COLD_FOLDER, file.name))
-        self._covered.update([path, cold_list.name], [file.name for file in lists])
-        self._covered.update(here(part.items).name for part in manifest.parts)
+        self._covered.update([path, here(manifest.cold_files).name])
+        self._covered.update(file.name for part in parts for file in (part.timelines, part.items))
         self._covered.update(here(file).name for file in manifest.saved_groups.files)  # they have no names
         return has_owner
 

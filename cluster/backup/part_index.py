@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -16,32 +15,26 @@ from ..scripting.shares import Runner, Share, Site, divided
 from .format import BackupPart, buckets_in
 from .target import Target
 
-
-class IndexedPart(NamedTuple):
-    """A part and its buckets, which ascend; or the error of reading them."""
-
-    part: BackupPart
-    buckets: npt.NDArray[np.uint32] | Corrupt | Unavailable
+_Buckets = npt.NDArray[np.uint32] | Corrupt | Unavailable  # of a part; or the error of reading them
 
 
 async def index_parts(
     runner: Runner, target: Target, parts: Sequence[BackupPart], shares: int, needs: Sequence[Callable[[], None]]
-) -> list[IndexedPart]:
+) -> PartIndex:
     """Read the files of timelines, in so many shares. `needs`: see `Share`."""
     planned = [
         Share(f"index of a backup {number}", partial(_index, target, its), needs=needs)
         for number, its in enumerate(divided(parts, shares), 1)
     ]
-    return [one for found in await runner.results(planned) for one in found]
+    return PartIndex(parts, [one for found in await runner.results(planned) for one in found])
 
 
-async def _index(target: Target, parts: Sequence[BackupPart], _: Site) -> list[IndexedPart]:
-    def index(part: BackupPart) -> IndexedPart:
+async def _index(target: Target, parts: Sequence[BackupPart], _: Site) -> list[_Buckets]:
+    def index(part: BackupPart) -> _Buckets:
         try:
-            buckets = buckets_in(target.read(part.timelines), part.timelines.name)
+            return np.array(sorted(buckets_in(target, part)), np.uint32)
         except (Corrupt, Unavailable) as error:
-            return IndexedPart(part, error)
-        return IndexedPart(part, np.array(sorted(buckets), np.uint32))
+            return error
 
     return [await asyncio.to_thread(index, part) for part in parts]
 
@@ -49,9 +42,9 @@ async def _index(target: Target, parts: Sequence[BackupPart], _: Site) -> list[I
 class PartIndex:
     """The parts by bucket. `errors`: of those that can't be read, which are left out."""
 
-    def __init__(self, indexed: Sequence[IndexedPart]) -> None:
-        self.errors = [one.buckets for one in indexed if isinstance(one.buckets, Exception)]
-        readable = [(one.part, one.buckets) for one in indexed if not isinstance(one.buckets, Exception)]
+    def __init__(self, parts: Sequence[BackupPart], found: Sequence[_Buckets]) -> None:
+        self.errors = [its for its in found if isinstance(its, Exception)]
+        readable = [(part, its) for part, its in zip(parts, found, strict=True) if not isinstance(its, Exception)]
         self._parts = [part for part, _ in readable]
         self._buckets = np.concatenate([np.zeros(0, np.uint32), *(buckets for _, buckets in readable)])
         self._places = np.repeat(np.arange(len(readable)), [len(buckets) for _, buckets in readable])

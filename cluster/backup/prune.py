@@ -16,9 +16,9 @@ from itertools import islice
 from ..errors import Corrupt, InvalidRequest, Unavailable
 from .erasure_files import ERASED_FOLDER, unneeded_files
 from .families import Families
-from .format import COLD_FOLDER, COPIED, MANIFEST, PART_NAME, Manifest
+from .format import COLD_FOLDER, COPIED, MANIFEST, PART_NAME, Manifest, read_cold_files
 from .leases import BACKUP, PRUNE, Lease, cluster_tag, is_lease, leases_in
-from .reader import has_backup_files, read_cold_files, read_manifest, require_all
+from .reader import has_backup_files, read_manifest, require_all
 from .target import ListedFile, Target
 
 UNLEASED_S = 86_400.0  # earlier releases take no lease: what was written within this time may be of a running backup

@@ -19,6 +19,7 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import closing, suppress
+from dataclasses import dataclass
 from itertools import groupby
 from typing import TypeVar
 
@@ -26,7 +27,7 @@ import numpy as np
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from ..blocks.block import checksum, decode_block
+from ..blocks.block import decode_block
 from ..blocks.link import Carried, Link, encode_link
 from ..errors import Corrupt, Unavailable
 from ..keys import (
@@ -70,23 +71,18 @@ _NAMED = 10  # files or values in a message; the manifest has all
 _ROW_BYTES = 100  # memory for a row, in addition to its bytes
 
 
+@dataclass
 class Salvage:
-    """Mends the parts of `manifest`, and replaces it. `gone`: by cold file, why it is not in the backup."""
+    """Mends the parts of `_manifest`, and replaces it. `_gone`: by cold file, why it is not in the backup."""
 
-    def __init__(
-        self,
-        target: Target,
-        manifest: Manifest,
-        gone: Mapping[str, str],
-        write_part: Callable[[list[TimelineState]], BackupPart],
-        part_bytes: int,
-    ) -> None:
-        self._target = target
-        self._manifest = manifest
-        self._gone = gone
-        self._write_part = write_part
-        self._part_bytes = part_bytes
-        self._source = ColdSource(target, manifest, None)
+    _target: Target
+    _manifest: Manifest
+    _gone: Mapping[str, str]
+    _write_part: Callable[[list[TimelineState]], BackupPart]
+    _part_bytes: int
+
+    def __post_init__(self) -> None:
+        self._source = ColdSource(self._target, self._manifest, None)
         self._lost_rows: Counter[tuple[str, bytes]] = Counter()  # by file and table
         self._buckets: set[int] = set()  # whose links or versions have to change
         self._raised: dict[bytes, int] = {}
@@ -133,17 +129,16 @@ class Salvage:
         return replace(self._manifest, losses=losses)
 
     def _states(self) -> Iterator[TimelineState]:
-        return (state for part in self._manifest.parts for state in self._read(part))
-
-    def _read(self, part: BackupPart) -> Iterator[TimelineState]:
-        return read_part(self._target, part, self._manifest.buckets)
+        for part in self._manifest.parts:
+            yield from read_part(self._target, part, self._manifest.buckets)
 
     def _rewrite(self, buckets: Set[int], mend: Callable[[TimelineState], Iterable[TimelineState]]) -> None:
         """Replace the parts that have anything of these buckets."""
         parts = list(self._manifest.parts)
         for at, part in enumerate(parts):
-            if buckets and buckets & buckets_in(self._target.read(part.timelines), part.timelines.name):
-                parts[at] = self._write_part([mended for state in self._read(part) for mended in mend(state)])
+            if buckets and buckets & buckets_in(self._target, part):
+                states = read_part(self._target, part, self._manifest.buckets)
+                parts[at] = self._write_part([mended for state in states for mended in mend(state)])
                 self._remove(part)
         self._set_parts(parts)
 
@@ -240,10 +235,7 @@ class Salvage:
         found = {}
         for link in links:
             for block in () if hashes.isdisjoint(link.owner_hashes().tolist()) else link.blocks:
-                data = self._source.block(block.file, block.offset, block.length)
-                if checksum(data) != block.crc:
-                    raise Corrupt(f"cold file {block.file} of the backup is damaged: its block at {block.offset}")
-                for owner in set(decode_block(data, link.format).all_rows().owners):
+                for owner in set(decode_block(self._source.checked_block(block), link.format).all_rows().owners):
                     if (owner_hash := timeline_hash(link.table, owner)) in hashes:
                         found[timeline_key(link.table, owner, self._manifest.buckets)] = owner_hash
         return found

@@ -11,8 +11,8 @@ import threading
 from collections.abc import Collection, Generator, Iterator
 from contextlib import closing
 
-from ..blocks.block import checksum, decode_block
-from ..blocks.link import Link, horizon_key
+from ..blocks.block import decode_block
+from ..blocks.link import Link
 from ..errors import Corrupt, Unavailable
 from ..keys import (
     MAX_TIMESTAMP,
@@ -32,7 +32,7 @@ from ..replica.state.rows import VERSION_BYTES, decode_row, version_of
 from ..timelines.deleted_spans import decode_spans, encode_spans, is_deleted
 from ..timelines.heads import Head, checksum_of
 from .format import Manifest, buckets_in
-from .reader import ColdSource, links_of, read_part
+from .reader import ColdSource, horizon_in, links_of, read_part
 from .target import Target
 
 BATCH_BYTES = 32 << 20  # after which no further bucket joins a batch
@@ -101,9 +101,9 @@ class TableItems:
                 if bucket_of(state.timeline) != bucket:
                     if self._nbytes >= BATCH_BYTES:
                         yield from self._hand_over()
-                    bucket, horizons = bucket_of(state.timeline), {}
+                    bucket, horizons = bucket_of(state.timeline), dict.fromkeys(self._tables, MIN_TIMESTAMP)
                 if is_system(state.timeline):  # it comes first in its bucket
-                    horizons.update(self._horizons_in(state))
+                    horizons = {one: max(horizons[one], horizon_in([state], one)) for one in self._tables}
                     for link in links_of(state):
                         self._add_blocks(link)
                 else:
@@ -152,18 +152,11 @@ class TableItems:
         for part in self._manifest.parts:
             if self._is_closed:
                 return
-            timelines = part.timelines
-            if self._buckets is None or self._buckets & buckets_in(self._target.read(timelines), timelines.name):
+            if self._buckets is None or self._buckets & buckets_in(self._target, part):
                 for state in read_part(self._target, part, self._manifest.buckets):
                     if self._buckets is None or bucket_of(state.timeline) in self._buckets:
                         yield state
             self.parts_done += 1
-
-    def _horizons_in(self, state: TimelineState) -> Iterator[tuple[bytes, int]]:
-        tables = {horizon_key(table): table for table in self._tables}
-        for name, row in zip(state.row_keys, state.rows, strict=True):
-            if (table := tables.get(name[:-VERSION_BYTES])) and (found := decode_row(row))[1] == PUT:
-                yield table, int.from_bytes(found[2], "little", signed=True)
 
     def _add_blocks(self, link: Link) -> None:
         if link.table not in self._tables:
@@ -171,10 +164,7 @@ class TableItems:
         for block in link.blocks if self._owner is None else link.blocks_of(self._owner):
             if self._is_closed:
                 return
-            data = self._source.block(block.file, block.offset, block.length)
-            if len(data) != block.length or checksum(data) != block.crc:
-                raise Corrupt(f"cold file {block.file} of the backup is damaged: its block at {block.offset}")
-            rows = decode_block(data, link.format).all_rows()
+            rows = decode_block(self._source.checked_block(block), link.format).all_rows()
             owners = set(rows.owners) if self._owner is None else {self._owner}
             timelines = {owner: self.timeline_of(link.table, owner) for owner in owners}
             columns = zip(map(timelines.get, rows.owners), rows.keys, rows.versions, rows.values, strict=True)
@@ -186,7 +176,7 @@ class TableItems:
         if table not in self._tables or self._owner not in (None, owner):
             return
         if not state.before:
-            floor = timestamp_floor(horizons.get(table, MIN_TIMESTAMP))
+            floor = timestamp_floor(horizons[table])
             facts = state.timeline, state.wiped, encode_spans(state.deleted_spans), floor, is_parts_table(table)
             self._rows.execute("INSERT OR IGNORE INTO timelines VALUES (?, ?, ?, ?, ?)", facts)
         rows = zip(state.row_keys, map(decode_row, state.rows), strict=True)

@@ -47,7 +47,7 @@ from ..timelines.packed_items import Item
 from ..transport.current_versions import current_versions
 from ..transport.read_requests import PageResults, ReadQueries
 from ..transport.reads_and_writes import WriteRequest, read_pages, write
-from .cold_files import rate_limiter
+from .cold_files import RateLimiter, rate_limiter
 from .contents import latest_with_items
 from .erased_since import ErasedSince
 from .format import Manifest
@@ -180,8 +180,9 @@ async def restore_table(
     source = await asyncio.to_thread(ColdSource, target, manifest, elsewhere)
     erased = await asyncio.to_thread(ErasedSince, target, manifest)
     report = TableRestoreReport(manifest.name, choice.table, into, warnings=erased.warnings)
+    limiter = rate_limiter(bytes_per_s, view.now)
     with closing(source), closing(TableItems(target, manifest, source, [table], owner)) as items:
-        run = _TableRestore(view, carrier, choice, items, groups, erased, plan, versions, report, bytes_per_s)
+        run = _TableRestore(view, carrier, choice, items, groups, erased, plan, versions, report, limiter)
         is_found = False
         while timelines := await asyncio.to_thread(items.next_timelines):
             is_found, owners = True, [split_timeline(timeline)[2] for timeline in timelines]
@@ -214,35 +215,24 @@ async def restore_table(
     return report
 
 
+@dataclass
 class _TableRestore:
     """Compares and writes the timelines of one `restore_table`."""
 
-    def __init__(
-        self,
-        view: View,
-        carrier: Carrier,
-        choice: TableChoice,
-        items: TableItems,
-        consumers: TableGroups,
-        erased: ErasedSince,
-        plan: PolicyPlan,
-        versions: NewVersions,
-        report: TableRestoreReport,
-        bytes_per_s: float,
-    ) -> None:
-        self.view = view
-        self.carrier = carrier
-        self.choice = choice
-        self.items = items
-        self.consumers = consumers
-        self.erased = erased
-        self.plan = plan
-        self.versions = versions
-        self.report = report
-        self.has_seen_items = False  # in the backup
-        self.items_refused = 0  # by a horizon that the table's policy does not explain
-        self.kept_from = self.explained = b""  # item keys: where its retention ends, and the highest horizon of that
-        self.limiter = rate_limiter(bytes_per_s, view.now)
+    view: View
+    carrier: Carrier
+    choice: TableChoice
+    items: TableItems
+    consumers: TableGroups
+    erased: ErasedSince
+    plan: PolicyPlan
+    versions: NewVersions
+    report: TableRestoreReport
+    limiter: RateLimiter
+    has_seen_items: bool = False  # in the backup
+    items_refused: int = 0  # by a horizon that the table's policy does not explain
+    kept_from: bytes = b""  # the item key where its retention ends
+    explained: bytes = b""  # the highest horizon of that
 
     async def restore(self, owners: list[bytes]) -> None:
         keys = self._keys(self.report.into, owners)

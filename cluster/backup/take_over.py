@@ -32,8 +32,9 @@ from ..timelines.erasures import (
 )
 from ..transport.single_calls import write_all
 from ..transport.write_requests import wipe_of
+from .contents import timelines_of_users
 from .destinations import role_of, write_role
-from .erased_since import FolderErasures, name_owners, saved_timelines
+from .erased_since import FolderErasures, name_owners
 from .erasure_files import REPLACEMENT
 from .families import Role
 from .leases import cluster_tag
@@ -70,7 +71,7 @@ async def plan_take_over(view: View, carrier: Carrier, target: Target) -> TakeOv
     if own:  # records have no names
         found = {owner for _, owner in await drive(_covered(view, own), carrier)}
         saved = await asyncio.to_thread(
-            lambda: [one for one in saved_timelines(target, latest[0]) if covers(own, one.table, one.owner)]
+            lambda: [one for one in timelines_of_users(target, latest[0]) if covers(own, one.table, one.owner)]
         )
         names = name_owners(found | {one.owner for one in saved})
         erased = count(len({digest for digest, _ in own}), "owner")

@@ -280,10 +280,10 @@ class Target:
         """Return a whole file, checked. Raises Corrupt, naming it, if it is missing or damaged; Unavailable."""
         return b"".join(self.pieces(stored))
 
-    def pieces(self, stored: BackupFile, piece_bytes: int = PIECE_BYTES) -> Iterator[bytes]:
+    def pieces(self, stored: BackupFile) -> Iterator[bytes]:
         """Yield a whole file in pieces. Damage raises Corrupt at the end, before the last piece is yielded."""
         crc = left = 0
-        for piece in self.raw_pieces(stored.name, piece_bytes):
+        for piece in self.raw_pieces(stored.name):
             crc = int(google_crc32c.extend(crc, piece))
             left += len(piece)
             if left >= stored.size and (left, crc) != (stored.size, stored.crc):
@@ -295,15 +295,15 @@ class Target:
                 f"{stored.crc:08x}, and has {left} or more with {crc:08x}"
             )
 
-    def raw_pieces(self, name: str, piece_bytes: int = PIECE_BYTES) -> Iterator[bytes]:
+    def raw_pieces(self, name: str) -> Iterator[bytes]:
         """Yield a file's bytes, unchecked. Raises Corrupt if it is missing or archived, Unavailable."""
         with self._errors(f"read {name}"):
             try:
                 if isinstance(self.filesystem, BucketFiles):
-                    yield from self.filesystem.pieces(self._path(name), piece_bytes)
+                    yield from self.filesystem.pieces(self._path(name), PIECE_BYTES)
                     return
                 with self.filesystem.open_input_stream(self._path(name), compression=None) as stream:
-                    while piece := stream.read(piece_bytes):
+                    while piece := stream.read(PIECE_BYTES):
                         note_headway()
                         yield piece
             except (OSError, pa.ArrowException) as error:

@@ -28,16 +28,16 @@ from itertools import chain, groupby
 import numpy as np
 from msgspec.structs import replace
 
-from ..blocks.link import Link, evict_up_to, horizon_key
+from ..blocks.link import Link, evict_up_to
 from ..errors import TimeTierError, Unavailable
-from ..keys import MIN_TIMESTAMP, bucket_of, is_system, main_table, split_item_key, timeline_hash, timeline_key
+from ..keys import bucket_of, is_system, main_table, split_item_key, timeline_hash, timeline_key
 from ..messages import DELETE, PUT, TimelineState
-from ..replica.state.rows import VERSION_BYTES, decode_row, encode_row, version_of, written_of
+from ..replica.state.rows import VERSION_BYTES, encode_row, version_of, written_of
 from ..timelines.deleted_spans import is_deleted
 from .cold_files import ColdTier
 from .current_blocks import FileWindow, Window, overlap, replaced_parts, windows_in
 from .format import UnlinkedFile
-from .reader import links_of
+from .reader import horizon_in, links_of
 from .spool import Spool
 from .survivors import LoneReplica
 
@@ -160,7 +160,7 @@ class UnlinkedFiles:
             with closing(sqlite3.connect("")) as rows:  # a file without a name, gone with the process
                 rows.executescript(_SCHEMA)
                 for window in self.windows[bucket]:
-                    rows.executemany(_ADD, self._candidates(window, links, gone, _horizon_in(system, window.table)))
+                    rows.executemany(_ADD, self._candidates(window, links, gone, horizon_in(system, window.table)))
                 waiting = [key for (key,) in rows.execute("SELECT DISTINCT timeline FROM found ORDER BY 1 DESC")]
                 for timeline, pieces in groupby(rest, lambda state: state.timeline):
                     while waiting and waiting[-1] < timeline:
@@ -258,16 +258,6 @@ async def _may_have(cold: ColdTier, file: str, group: int, buckets: Set[int]) ->
 
 def _links_into(window: Window, table: bytes, links: Iterable[Link]) -> list[Link]:
     return [link for link in links if link.table == table and overlap((link.window_start, link.window_end), window)]
-
-
-def _horizon_in(system: Iterable[TimelineState], table: bytes) -> int:
-    """Return the timestamp below which the items of a table have expired."""
-    for state in system:
-        for name, row in zip(state.row_keys, state.rows, strict=True):
-            if name[:-VERSION_BYTES] == horizon_key(table):
-                _, kind, value = decode_row(row)
-                return int.from_bytes(value, "little", signed=True) if kind == PUT else MIN_TIMESTAMP
-    return MIN_TIMESTAMP
 
 
 def _without_links(system: TimelineState, keys: Set[bytes]) -> TimelineState:

@@ -47,16 +47,10 @@ async def require_folder(view: View, carrier: Carrier, target: Target) -> None:
 async def claim_folder(view: View, carrier: Carrier, target: Target, *, take_over: bool = False) -> None:
     """Become or stay the writer of this cluster's backups. Raises Rejected if another one is; Unavailable."""
     token, cluster_id = await own_token(view, carrier), view.routing.topology.cluster_id
-
-    def claim() -> None:
-        found = writer_of(target, cluster_id)
-        if found == token:
-            return
+    if (found := await asyncio.to_thread(writer_of, target, cluster_id)) != token:
         if found and not take_over:
             raise Rejected(ANOTHER_WRITES)
-        target.write(_file_of(cluster_id), [token])
-
-    await asyncio.to_thread(claim)
+        await asyncio.to_thread(target.write, _file_of(cluster_id), [token])
 
 
 async def is_claimed_by_another(view: View, carrier: Carrier, target: Target) -> bool:

@@ -9,10 +9,11 @@ import click
 
 from ...cluster.errors import InvalidRequest
 from ...cluster.support import formatting
-from .common import ClusterOptions, absolute_uri, cluster_options, one_line, run_async, show, table_of
+from .common import ClusterOptions, absolute_uri, cluster_options, one_line, show, table_of, with_store
 
 if TYPE_CHECKING:
     from ...cluster.backup.contents import ListedBackup
+    from ...cluster.connection.cluster_store import ClusterStore
 
 
 @click.command("list")
@@ -29,7 +30,7 @@ def list_command(uri: str | None, cluster: ClusterOptions) -> None:
 
     if uri is None:
         cluster.reach()
-        if (uri := run_async(_configured_uri(cluster.namespace))) is None:
+        if (uri := with_store(cluster.namespace, _configured_uri)) is None:
             raise InvalidRequest("pass the URI of the backups, or set backup.uri in the configuration")
     target = Target.of(absolute_uri(uri))
     if not (found := list_backups(target)):
@@ -37,11 +38,8 @@ def list_command(uri: str | None, cluster: ClusterOptions) -> None:
     show({"uri": target.uri, "backups": list(map(asdict, found))}, _text(found), as_json=cluster.as_json)
 
 
-async def _configured_uri(namespace: str) -> str | None:
-    from ...actors.client.connection import connect_async
-
-    async with await connect_async(namespace=namespace) as store:
-        return store.config.backup.uri
+async def _configured_uri(store: ClusterStore) -> str | None:
+    return store.config.backup.uri
 
 
 def _text(found: list[ListedBackup]) -> str:

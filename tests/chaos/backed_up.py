@@ -7,8 +7,8 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from timetier.cluster.backup.format import Manifest
-from timetier.cluster.backup.reader import ColdSource, find_backup, read_group_rows, read_part
+from timetier.cluster.backup.format import Manifest, read_group_rows
+from timetier.cluster.backup.reader import ColdSource, find_backup, read_part
 from timetier.cluster.backup.table_items import TableItems
 from timetier.cluster.backup.target import Target
 from timetier.cluster.keys import split_item_key, split_timeline

@@ -157,7 +157,8 @@ def test_the_tests_of_the_guide_pass_with_the_fixtures(shell: Shell, tmp_path: P
 
 @pytest.mark.full
 def test_its_data_become_those_of_a_cluster_with_their_versions(ray_session: None, tmp_path: Path) -> None:
-    from timetier.jobs.commands.backup import _run_restore
+    from timetier.jobs.commands.backup import _restore_all
+    from timetier.jobs.commands.common import ClusterOptions
 
     shell, large = Shell(tmp_path), seeded.randbytes(2 << 20)
     with timetier.local(tmp_path / "data") as local:
@@ -174,7 +175,8 @@ def test_its_data_become_those_of_a_cluster_with_their_versions(ray_session: Non
         events.append("a", b"waits")
     assert shell.commands("backup copies --data-dir data")[0][0] == 0
     with temporary_cluster(namespace="test-way-up") as cluster:
-        cluster.run(_run_restore("test-way-up", str(tmp_path / "copies")))
+        options = ClusterOptions(None, None, "test-way-up", as_json=False)
+        _restore_all(options, str(tmp_path / "copies"), None, None, 0.0, replace=False, include_erased=False)
         url, token = cluster.gateway()
         with timetier.connect(url, token=token) as remote:
             assert remote.table("t").timeline("a") == page

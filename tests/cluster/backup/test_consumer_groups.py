@@ -11,9 +11,10 @@ import timetier
 from support.backup_checks import check_backup
 from timetier import Unavailable, VersionConflict
 from timetier.cluster.backup import copying, restore, table_restore, take
+from timetier.cluster.backup.format import read_group_rows
 from timetier.cluster.backup.order import BackupSettings
 from timetier.cluster.backup.owner_search import search_owner
-from timetier.cluster.backup.reader import find_backup, read_group_rows
+from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.client.sync_store import run_script
 from timetier.cluster.consumers.group_calls import Progress

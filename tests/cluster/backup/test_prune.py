@@ -22,10 +22,10 @@ from support import virtual_time
 from support.backup_checks import check_backup
 from support.waiting import until, wait_for
 from timetier.cluster.backup import leases
-from timetier.cluster.backup.format import MANIFEST, REFERENCED, encode_manifest
+from timetier.cluster.backup.format import MANIFEST, REFERENCED, encode_manifest, read_cold_files
 from timetier.cluster.backup.leases import BACKUP, PRUNE, Lease, kept_for_restore
 from timetier.cluster.backup.prune import prune_backups
-from timetier.cluster.backup.reader import complete_backups, find_backup, read_cold_files
+from timetier.cluster.backup.reader import complete_backups, find_backup
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import BackupFile, Target
 from timetier.cluster.errors import InvalidRequest, Unavailable

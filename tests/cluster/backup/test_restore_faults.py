@@ -14,9 +14,9 @@ from clusters.scripted_cluster import KEPT, POLICY, QUICK, Pages, ScriptedCluste
 from support import virtual_time
 from support.backup_checks import check_backup
 from support.waiting import wait_for
-from timetier.cluster.backup.format import MANIFEST
+from timetier.cluster.backup.format import MANIFEST, read_cold_files
 from timetier.cluster.backup.order import BackupSettings
-from timetier.cluster.backup.reader import find_backup, read_cold_files
+from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import RestoreReport, abandon_restore, restore_backup
 from timetier.cluster.backup.restore_calls import RestoreSettings
 from timetier.cluster.backup.take import take_backup

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from timetier.cluster.backup.format import Manifest
-from timetier.cluster.backup.reader import ColdSource, read_group_rows, read_part
+from timetier.cluster.backup.format import Manifest, read_group_rows
+from timetier.cluster.backup.reader import ColdSource, read_part
 from timetier.cluster.backup.table_items import TableItems
 from timetier.cluster.backup.target import Target
 from timetier.cluster.consumers.positions import POSITION, STATE_TABLE
