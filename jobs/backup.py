@@ -32,7 +32,7 @@ from ..cluster.backup.redacted_uri import RedactedUri
 from ..cluster.backup.survivors import with_survivors_hint
 from ..cluster.backup.take import BackupProgress, BackupReport, backup_name, take_backup
 from ..cluster.backup.target import Target
-from ..cluster.backup.writer import claim_folder, is_claimed_by_another, require_folder
+from ..cluster.backup.writer import claim_folder, is_claimed_by_another, require_folder, require_known
 from ..cluster.carriers.reserved_places import use_reserved_places
 from ..cluster.connection.cluster_store import ClusterStore
 from ..cluster.errors import Corrupt, InvalidRequest, Rejected, TimeTierError, Unavailable
@@ -152,8 +152,10 @@ async def back_up_survivors(
         target = await asyncio.to_thread(Target.of, uri)
         settings = BackupSettings(bytes_per_s=(mb_per_s or 0) * _MB, from_survivors=True)
         earlier = await asyncio.to_thread(complete_backups, target, leave_out_damaged=True)
-        with suppress(Unavailable):  # what the cluster is may be lost with the group
+        try:
             await require_folder(store.view, store.carrier, target)
+        except Unavailable:  # what the cluster is may be lost with the group
+            await asyncio.to_thread(require_known, target, store.view.routing.topology.cluster_id)
         warnings = await _save_erasures(store, target)
         report = await take_backup(
             store.view, store.carrier, target, name, settings=settings, progress=reports.following(progress)

@@ -44,6 +44,13 @@ async def require_folder(view: View, carrier: Carrier, target: Target) -> None:
         await asyncio.to_thread(write_role_files, target, tag, (), families.claim_of(tag))
 
 
+def require_known(target: Target, cluster_id: str) -> None:
+    """Do `require_folder` for a cluster that has lost its role. Without a trace there, it may be a drill. Blocks."""
+    tag, families = cluster_tag(cluster_id), families_in(target)
+    if families.backups and (tag not in families.origins or families.refusal(tag)):
+        raise Rejected(f"the backups in {target.uri} are continued by another cluster, or may be: pass another folder")
+
+
 async def claim_folder(view: View, carrier: Carrier, target: Target, *, take_over: bool = False) -> None:
     """Become or stay the writer of this cluster's backups. Raises Rejected if another one is; Unavailable."""
     token, cluster_id = await own_token(view, carrier), view.routing.topology.cluster_id

@@ -15,10 +15,10 @@ from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.restore_calls import RestoreEnded
 from timetier.cluster.backup.target import Target
 from timetier.cluster.catalog.erasure_records import erased_timeline
-from timetier.cluster.errors import InvalidRequest
+from timetier.cluster.errors import InvalidRequest, Rejected, Unavailable
 from timetier.cluster.messages import RestoreWrite
 from timetier.cluster.transport.write_requests import wipe_of
-from timetier.jobs.backup import run_backup
+from timetier.jobs.backup import back_up_survivors, run_backup
 
 pytestmark = pytest.mark.medium
 
@@ -38,6 +38,26 @@ def test_a_drill_obeys_production_and_changes_nothing_until_it_takes_over(tmp_pa
         assert "will replace" in replaces and own.endswith("'bob'") and newer.endswith("'cy'")
         await family.backup(production)
         assert (await family.restore(first)).state.values == {}
+
+    play_family(tmp_path, steps)
+
+
+def test_a_drill_that_has_lost_its_role_saves_no_survivors_in_the_folder_of_its_original(tmp_path):
+    async def no_router(*_, **__):
+        raise Unavailable("there is no Router")
+
+    async def steps(family, production):
+        await family.write(production, "posts", "ann")
+        drill = await family.restore(first := await family.backup(production), is_drill=True)
+        for member in (drill, production):
+            member.router_call = no_router
+            await member.stop_nodes("storage-0-0")
+        with pytest.raises(Rejected, match="pass another folder"):
+            await back_up_survivors(drill, None)
+        assert find_backup(family.target, None).name == first
+        for member, uri in ((drill, str(tmp_path / "other")), (production, None)):
+            with pytest.raises(Unavailable, match="no replica of storage group 0"):  # the folder would take it
+                await back_up_survivors(member, uri)
 
     play_family(tmp_path, steps)
 
