@@ -171,7 +171,8 @@ def test_an_erasure_clears_only_backups_that_it_has_read(store: timetier.LocalSt
     (tmp_path / "unmounted").mkdir()
     for place in ("misspelt", "unmounted"):
         assert "there is no backup" in erase(place, 1)
-    assert erase("all/b/after").endswith("them: after") and erase("all").endswith("them: b/after")
+    known = f"backups in {folder} that may still have them: after"
+    assert erase("all/b/after").endswith(f"them: after {known}") and erase("all").endswith(f"them: b/after {known}")
     (folder / "after").rename(folder / "renamed")
     assert erase("all/b").endswith("them: renamed")
     (folder / "renamed/timelines-00001.arrow").write_bytes(b"damaged")
@@ -193,7 +194,7 @@ def test_an_erasure_names_an_owner_that_only_a_backup_has_or_that_is_written_mea
     with timetier.local(tmp_path / "other") as other:
         other.table("t").put("alice", 1, b"x")
         assert run_command(commands, ["backup", "b", "--name", "theirs", "--data-dir", str(other.folder)]) == 0
-    assert "may still have them: theirs" in run("erase alice --yes --backups b", 1)
+    assert "may still have them: theirs" in run("erase alice --yes --backups b")
     store.table("t").put("alice", 1, b"x")
     monkeypatch.setattr("timetier.jobs.commands.erase._purge", lambda *_: store.table("new").put("alice", 1, b"x"))
     assert "written again, and has 1 item in table new" in run("erase alice --yes", 1)
