@@ -25,8 +25,7 @@ from ..scripting.view import View
 from ..timelines.erasures import decode_record, record_id
 from ..timelines.request_stamps import last_stamp
 from ..timelines.version_bases import VersionBases, has_public_versions, unused_version
-from .format import Manifest
-from .reader import read_group_rows
+from .format import Manifest, read_group_rows
 from .target import Target
 
 RaiseBase = Callable[[str, int], Awaitable[None]]
