@@ -16,4 +16,3 @@ SAMPLE = Path(str(importlib.resources.files(__package__).joinpath("commits.parqu
 SAMPLE_TABLE = "commits"
 SAMPLE_COLUMNS = Columns(owner="author", time="timestamp_us", id=("commit", "path"))
 SAMPLE_ROWS = 264_513
-SAMPLE_OWNERS = 3_196

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -49,8 +48,6 @@ _REPEATABLE = frozenset({"hello", "config", "topology", "status", "unset_table"}
 _SEARCH_S = JOIN_S + _FIRST_CALL_S
 _PAUSE_S = 0.1
 _LEAVE_S = 30.0  # how long closing waits for Ray, which may not respond
-
-logger = logging.getLogger(__name__)
 
 
 class ReconnectingStub(RouterStub):

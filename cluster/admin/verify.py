@@ -155,7 +155,10 @@ async def verify_in_shares(
     mend: bool = False,
     progress: Callable[[VerifyProgress], None] = lambda _: None,
 ) -> VerifyReport:
-    """Do `verify_replicas` for the buckets of each storage group, side by side."""
+    """Compare all replicas of every storage group, side by side. Raises InvalidRequest if groups have one replica.
+
+    `table`: only its timelines; else all, and each bucket's cold links. `mend`: replace what a majority disagrees with.
+    """
     routing, settings, began_s = view.routing, settings or VerifySettings(), view.now()
     _require_comparable(routing, settings)
     buckets, report = routing.topology.buckets, VerifyReport()
@@ -186,24 +189,6 @@ async def _verify_share(
     if settings.limits_all_groups:
         comparison.rate_portion = site.rate_portion
     return await drive(comparison.run(), site.carrier)
-
-
-def verify_replicas(
-    routing: Routing,
-    *,
-    settings: VerifySettings | None = None,
-    table: bytes | None = None,
-    mend: bool = False,
-    progress: Callable[[VerifyProgress], None] = lambda _: None,
-) -> Script[VerifyReport]:
-    """Compare all replicas of every storage group. Raises InvalidRequest if the groups have only one replica.
-
-    `table`: only its timelines; else all, including the cold links of each bucket. `mend`: replace what a majority of
-    the replicas disagrees with.
-    """
-    settings = settings or VerifySettings()
-    _require_comparable(routing, settings)
-    return (yield from _Comparison(routing, settings, table, mend, progress, range(routing.topology.buckets)).run())
 
 
 def _require_comparable(routing: Routing, settings: VerifySettings) -> None:

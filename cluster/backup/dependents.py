@@ -24,7 +24,6 @@ from ..consumers.mending import delete_erased_items, group_of, mend_group, mend_
 from ..consumers.positions import STATE_TABLE
 from ..errors import TimeTierError, Unavailable
 from ..keys import (
-    decode_token,
     is_internal,
     is_parts_table,
     main_timeline,
@@ -45,7 +44,7 @@ from ..sink.settings import SinkSettings
 from ..timelines.internal import Internal, kind_of
 from ..timelines.revocation_rows import INSTANT, RevocationRow
 from ..transport.single_calls import read_version, write_one
-from ..transport.spans import TimelineSpan, read_span
+from ..transport.spans import TimelineSpan, scan
 from ..transport.write_requests import WriteRequest
 from .destinations import expect_any_backup
 
@@ -179,13 +178,8 @@ def _check_claims(view: View, _timeline: bytes, mending: Mending) -> Script[None
 
 def _name_tokens(view: View, timeline: bytes, mending: Mending) -> Script[None]:
     """No other record tells which were revoked, and to remove them all would shut out every client."""
-    names, span = [], TimelineSpan(timeline, b"", b"")
-    while True:
-        page = yield from read_span(view, span, _PAGE_ITEMS, view.settings.timeout_s)
-        names += [item.id.decode() for item in page.items]
-        if page.next is None:
-            break
-        span = span.beyond(decode_token(page.next))
+    names: list[str] = []
+    yield from scan(view, TimelineSpan(timeline, b"", b""), _PAGE_ITEMS, lambda item: names.append(item.id.decode()))
     mending.advice.append("tokens may be missing: compare `timetier token list` with your own, and create those again")
     if names:
         mending.advice.append(

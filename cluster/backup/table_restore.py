@@ -46,7 +46,8 @@ from ..timelines.heads import checksum_of, head_of, length_of
 from ..timelines.packed_items import Item
 from ..transport.current_versions import current_versions
 from ..transport.read_requests import PageResults, ReadQueries
-from ..transport.reads_and_writes import WriteRequest, read_pages, write
+from ..transport.reads_and_writes import WriteRequest, write
+from ..transport.single_calls import read_stored_pages
 from .cold_files import RateLimiter, rate_limiter
 from .contents import latest_with_items
 from .erased_since import ErasedSince
@@ -496,10 +497,7 @@ class _TableRestore:
 
     async def _read(self, keys: list[bytes], before: bytes, limits: list[int]) -> PageResults:
         queries = ReadQueries(keys, [before] * len(keys), limits)
-        pages = await drive(read_pages(self.view, queries, _TIMEOUT_S, own=True), self.carrier)
-        if pages.errors:
-            raise pages.errors[min(pages.errors)]
-        return pages
+        return await drive(read_stored_pages(self.view, queries, _TIMEOUT_S), self.carrier)
 
     def _keys(self, table: str, owners: Iterable[bytes]) -> list[bytes]:
         return [timeline_key(table.encode(), owner, self.view.routing.topology.buckets) for owner in owners]

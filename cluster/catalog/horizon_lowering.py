@@ -46,8 +46,7 @@ from ..scripting.replicas import OF_CLIENTS
 from ..scripting.view import View
 from ..timelines.erasures import ErasedOwner
 from ..timelines.fences import new_expiry_id
-from ..transport.read_requests import ReadQueries
-from ..transport.reads_and_writes import WriteRequest, read_items, write
+from ..transport.reads_and_writes import WriteRequest, write
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import erase_request
 from .erasure_records import find_records
@@ -253,10 +252,8 @@ class _Lowering:
 
     def _read(self, systems: list[bytes]) -> Script[dict[bytes, _Records]]:
         keys = [key_of(self._table) for key_of in (horizon_key, hold_key, former_horizon_key)]
-        queries = ReadQueries([system for system in systems for _ in keys], keys * len(systems))
-        found = yield from read_items(self._view, queries, self._view.settings.timeout_s, own=True)
-        if found.errors:
-            raise found.errors[min(found.errors)]
+        timelines = [system for system in systems for _ in keys]
+        found = yield from read_stored(self._view, timelines, keys * len(systems), self._view.settings.timeout_s)
         values = [MIN_TIMESTAMP if item is None else decode_horizon(item.value) for item in found.items]
         parts = [slice(at, at + len(keys)) for at in range(0, len(values), len(keys))]
         # With the lowest version, a write fails if anything has changed between the reads.

@@ -11,13 +11,14 @@ from collections.abc import Sequence
 
 import msgspec
 
-from ..keys import decode_token, item_key
+from ..keys import item_key
 from ..messages import DELETE, PUT
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..timelines.internal import Internal
+from ..timelines.packed_items import Item
 from ..transport.single_calls import read_stored, write_one
-from ..transport.spans import TimelineSpan, read_span
+from ..transport.spans import TimelineSpan, read_span, scan
 from ..transport.write_requests import WriteRequest
 from .group_calls import Heartbeat
 
@@ -66,13 +67,9 @@ class LeaseRecorder:
 
 def read_leases(view: View) -> Script[dict[bytes, FormerLeases]]:
     """Return all records, by their keys."""
-    found, span = dict[bytes, FormerLeases](), TimelineSpan(_timeline(view), b"", b"", oldest=True)
-    while True:
-        page = yield from read_span(view, span, _PAGE_ITEMS, view.settings.timeout_s)
-        found |= {item_key(item.timestamp, item.id): _decode(item.value) for item in page.items}
-        if page.next is None:
-            return found
-        span = span.beyond(decode_token(page.next) + b"\x00")
+    items: list[Item] = []
+    yield from scan(view, TimelineSpan(_timeline(view), b"", b"", oldest=True), _PAGE_ITEMS, items.append)
+    return {item_key(item.timestamp, item.id): _decode(item.value) for item in items}
 
 
 def remove_leases(view: View, keys: Sequence[bytes]) -> Script[None]:

@@ -15,12 +15,13 @@ The collector does the rest: it keeps the values of a closed manifest whose head
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Set
+from contextlib import suppress
 from itertools import groupby
 
 from msgspec.structs import replace
 
 from ..errors import VersionConflict
-from ..keys import decode_token, item_key, parts_timeline, timestamp_floor
+from ..keys import item_key, parts_timeline, timestamp_floor
 from ..messages import DELETE
 from ..scripting.effects import Script
 from ..scripting.view import View
@@ -28,7 +29,7 @@ from ..timelines.fences import NO_ITEM_KEY, new_fence_id
 from ..timelines.heads import MANIFEST_TIMESTAMP, UPLOAD_ID_BYTES, Head, head_of
 from ..timelines.packed_items import Item
 from ..transport.single_calls import read_stored, write_one
-from ..transport.spans import TimelineSpan, read_span
+from ..transport.spans import TimelineSpan, scan
 from ..transport.write_requests import WriteRequest
 from .manifests import UNKNOWN_PLACE, Manifest, Stage, UploadedValue, decode_manifest
 
@@ -75,7 +76,7 @@ def _read_heads(view: View, timeline: bytes) -> Script[_Heads]:
         if (head := head_of(item.value)) is not None:
             heads[item_key(item.timestamp, item.id)] = head
 
-    yield from _read_all(view, TimelineSpan(timeline, b"", b""), take)
+    yield from scan(view, TimelineSpan(timeline, b"", b""), _PAGE_ITEMS, take)
     return heads
 
 
@@ -93,19 +94,8 @@ def _read_uploads(
         elif (manifest := decode_manifest(item.value)).stage != Stage.POPPED:
             manifests[manifest.upload] = manifest
 
-    yield from _read_all(view, TimelineSpan(timeline, timestamp_floor(MANIFEST_TIMESTAMP), b""), take)
+    yield from scan(view, TimelineSpan(timeline, timestamp_floor(MANIFEST_TIMESTAMP), b""), _PAGE_ITEMS, take)
     return manifests, parts
-
-
-def _read_all(view: View, span: TimelineSpan, take: Callable[[Item], None]) -> Script[None]:
-    """Pass on the items of a span, a page at a time: together they may not fit in memory."""
-    while True:
-        page = yield from read_span(view, span, _PAGE_ITEMS, view.settings.timeout_s)
-        for item in page.items:
-            take(item)
-        if page.next is None:
-            return
-        span = span.beyond(decode_token(page.next))
 
 
 def _mended(manifest: Manifest, heads: _Heads, numbers: Set[int]) -> Manifest:
@@ -136,11 +126,9 @@ def _close(view: View, timeline: bytes, missing: Manifest, heads: _Heads, number
         (item,) = found.items
         request = _mended(missing if item is None else decode_manifest(item.value), heads, numbers).put(timeline)
         request = replace(request, if_version=found.versions[0], by_item=True, request_id=new_fence_id(view.random))
-        try:
+        with suppress(VersionConflict):
             yield from write_one(view, request, view.settings.timeout_s, any_time=True)
-        except VersionConflict:
-            continue
-        return
+            return
 
 
 def _delete_head(view: View, timeline: bytes, key: bytes, head: Head) -> Script[bool]:
@@ -151,8 +139,6 @@ def _delete_head(view: View, timeline: bytes, key: bytes, head: Head) -> Script[
         if item is None or head_of(item.value) != head:
             return False
         request = WriteRequest(timeline, bytes((DELETE,)), [key], [b""], found.versions[0], by_item=True)
-        try:
+        with suppress(VersionConflict):
             yield from write_one(view, request, view.settings.timeout_s)
-        except VersionConflict:
-            continue
-        return True
+            return True

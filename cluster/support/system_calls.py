@@ -118,8 +118,3 @@ def has_lost_a_child() -> bool:
 def uptime_s() -> float:
     """Return the seconds of a clock that nobody can set, and that goes on while the machine sleeps."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
-
-
-def usable_cpus() -> int:
-    """Return the number of processors on which this process may run."""
-    return len(_os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from support.blocking_loop import BlockingLoop, NoThread
-from timetier.cluster.admin.verify import verify_replicas
+from support.verifying import verify_replicas
 from timetier.cluster.backup.destinations import note_folder
 from timetier.cluster.backup.format import Manifest
 from timetier.cluster.backup.reader import find_backup

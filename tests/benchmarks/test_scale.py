@@ -9,12 +9,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from support.verifying import verify_replicas
 from timetier.benchmarks import scale
 from timetier.benchmarks.harness import command
 from timetier.benchmarks.harness.nodes import NodeProcesses, open_store, topology_in
 from timetier.benchmarks.harness.prefill import fill
 from timetier.benchmarks.scale import TABLE, Shape, make_config
-from timetier.cluster.admin.verify import VerifySettings, verify_replicas
+from timetier.cluster.admin.verify import VerifySettings
 from timetier.cluster.scripting.drive import drive
 
 pytestmark = pytest.mark.long

@@ -6,7 +6,7 @@ import os
 from collections import deque
 from pathlib import Path
 
-from timetier.cluster.support.system_calls import usable_cpus
+from ..helpers.support.processors import usable_cpus
 
 SLOWEST = 0.2  # of the full rate: with less, a history has too few concurrent calls to show anything
 OVERLOAD = 3.0  # threads that want each processor

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from clusters import in_process
 from clusters.clocked_cluster import play
-from timetier.cluster.admin.verify import verify_replicas
+from support.verifying import verify_replicas
 from timetier.cluster.keys import item_key, timeline_key
 from timetier.cluster.messages import FileWrite
 from timetier.cluster.replica.state.rows import row_key

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from clusters.clocked_cluster import ClockedCluster, play
 from clusters.large_values import MIB, collect, large, timeline_of
+from support.verifying import verify_replicas
 from timetier.cluster.admin.tiers import survey
-from timetier.cluster.admin.verify import verify_replicas
 from timetier.cluster.catalog.table_listing import table_size, written_tables
 from timetier.cluster.dashboard.timeline import newest
 from timetier.cluster.errors import InvalidRequest

@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 from clusters.rebalancing_cluster import HookedCarrier, RebalancingCluster
 from support import virtual_time
+from support.verifying import verify_replicas
 from timetier.cluster.admin.explain import explain
 from timetier.cluster.admin.tiers import survey
-from timetier.cluster.admin.verify import VerifySettings, verify_replicas
+from timetier.cluster.admin.verify import VerifySettings
 from timetier.cluster.keys import bucket_of, item_key
 from timetier.cluster.messages import AskAges, AskDigests, AskTimeline, Message
 from timetier.cluster.scripting.drive import drive

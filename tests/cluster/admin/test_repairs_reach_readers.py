@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 from clusters.clocked_cluster import play
-from timetier.cluster.admin.verify import verify_replicas
+from support.verifying import verify_replicas
 from timetier.cluster.cache import repaired_timelines
 from timetier.cluster.keys import item_key, timeline_key
 from timetier.cluster.replica.state.rows import row_key

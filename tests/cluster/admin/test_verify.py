@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 from clusters.storage_cluster import topology
 from support.play_script import play_script
+from support.verifying import verify_replicas
 from timetier.cluster.admin.compare import BEHIND, DIFFERS, UNDECIDED
-from timetier.cluster.admin.verify import VerifyProgress, VerifyReport, VerifySettings, verify_replicas
+from timetier.cluster.admin.verify import VerifyProgress, VerifyReport, VerifySettings
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.keys import bucket_prefix, split_timeline, timeline_key
 from timetier.cluster.messages import (

@@ -13,9 +13,10 @@ import pytest
 from clusters.storage_cluster import BUCKETS, POLICY, StorageCluster
 from support import virtual_time
 from support.client_settings import client_settings
+from support.verifying import verify_replicas
 from support.waiting import wait_for
 from timetier.cluster.admin.compare import BEHIND, DIFFERS
-from timetier.cluster.admin.verify import VerifyReport, VerifySettings, verify_replicas
+from timetier.cluster.admin.verify import VerifyReport, VerifySettings
 from timetier.cluster.blocks.link import FORMAT, Block, Link, encode_link
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.keys import item_key, split_timeline, system_timeline, timeline_hash, timeline_key

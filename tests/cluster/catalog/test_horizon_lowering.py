@@ -12,8 +12,8 @@ import pytest
 from clusters.clocked_cluster import YEAR_US, ClockedCluster, play
 from clusters.storage_cluster import DAY_US
 from clusters.three_tiers import NOW_US
+from support.verifying import verify_replicas
 from timetier import Expired, TooLarge, Unavailable
-from timetier.cluster.admin.verify import verify_replicas
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.table_restore import TableChoice, TableRestoreReport, restore_table
 from timetier.cluster.backup.take import take_backup

@@ -11,9 +11,9 @@ from clusters.bad_blocks import alarm_of, key_of, lose, lose_rows, losses, rows_
 from clusters.clocked_cluster import ClockedCluster, play
 from clusters.storage_cluster import DAY_US
 from support.copies import apply_change
+from support.verifying import verify_replicas
 from timetier import Change, OutcomeUnknown, VersionConflict
 from timetier.cluster.admin.losses import find_losses, mark_mended
-from timetier.cluster.admin.verify import verify_replicas
 from timetier.cluster.keys import bucket_of, item_key, system_timeline
 from timetier.cluster.messages import (
     PUT,

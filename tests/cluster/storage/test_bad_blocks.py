@@ -34,9 +34,9 @@ from clusters.bad_blocks import (
     tables_of,
 )
 from clusters.clocked_cluster import ClockedCluster, play
+from support.verifying import verify_replicas
 from support.waiting import until, wait_for
 from timetier import OutcomeUnknown, Unavailable
-from timetier.cluster.admin.verify import verify_replicas
 from timetier.cluster.keys import bucket_of, is_system
 from timetier.cluster.placement.routing import Routing
 from timetier.cluster.scripting.drive import drive

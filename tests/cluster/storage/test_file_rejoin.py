@@ -12,8 +12,9 @@ import pytest
 from clusters.rebalancing_cluster import RebalancingCluster
 from clusters.rejoining_group import MARKER, A, B, C, RejoiningGroup, play
 from support.seeds import seeded
+from support.verifying import verify_replicas
 from support.waiting import wait_for
-from timetier.cluster.admin.verify import VerifySettings, verify_replicas
+from timetier.cluster.admin.verify import VerifySettings
 from timetier.cluster.errors import InvalidRequest, ProtocolError
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import (

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.processors import usable_cpus
 from timetier.cluster.cold.file_system import SystemFiles
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 from timetier.cluster.storage.rocksdb.flush_watermark import FlushWatermark, read_watermark
@@ -103,4 +104,4 @@ def test_a_large_load_maps_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("commands")
 def test_the_processors_are_counted() -> None:
-    assert system_calls.usable_cpus() == os.cpu_count()
+    assert usable_cpus() == os.cpu_count()

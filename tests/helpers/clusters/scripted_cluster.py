@@ -11,7 +11,8 @@ from typing import Self
 
 from support.client_settings import client_settings
 from support.read_answers import keys_of
-from timetier.cluster.admin.verify import VerifyReport, verify_replicas
+from support.verifying import verify_replicas
+from timetier.cluster.admin.verify import VerifyReport
 from timetier.cluster.backup.restore_calls import RestoreSettings
 from timetier.cluster.config.defaults import ERASE_WITHIN_S
 from timetier.cluster.config.model import load_config

@@ -29,7 +29,8 @@ from typing import Any
 import msgspec
 from support.client_settings import client_settings
 from support.topologies import small_topology
-from timetier.cluster.admin.verify import VerifySettings, verify_replicas
+from support.verifying import verify_replicas
+from timetier.cluster.admin.verify import VerifySettings
 from timetier.cluster.carriers.direct import DirectCarrier, DirectServer, host_id
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.table import AsyncTable

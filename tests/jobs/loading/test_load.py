@@ -23,7 +23,7 @@ from timetier.jobs.loading.options import FileOptions
 from timetier.jobs.loading.rejects import Rejects
 from timetier.jobs.loading.rows import Columns, read_rows
 from timetier.jobs.loading.sources import open_source
-from timetier.jobs.sample import SAMPLE, SAMPLE_COLUMNS, SAMPLE_OWNERS, SAMPLE_ROWS
+from timetier.jobs.sample import SAMPLE, SAMPLE_COLUMNS, SAMPLE_ROWS
 
 FORMATS = ["rows.parquet", "rows.arrow", "rows.arrows", "rows.csv", "rows.jsonl"]
 
@@ -344,7 +344,7 @@ def test_the_whole_sample_is_loaded_once_and_its_keys_are_unique() -> None:
     table = MemoryTable()
     steps: list[tuple[int, int | None]] = []
     report = load_file(table, SAMPLE, SAMPLE_COLUMNS, progress=lambda done, total: steps.append((done, total)))
-    assert (report.rows, report.loaded, report.timelines) == (SAMPLE_ROWS, SAMPLE_ROWS, SAMPLE_OWNERS)
+    assert (report.rows, report.loaded, report.timelines) == (SAMPLE_ROWS, SAMPLE_ROWS, 3_196)
     assert (report.rejected, report.duplicates, report.conflicting_keys) == (0, 0, 0)
     assert table.largest_call[0] == 5_000
     assert steps[-1] == (SAMPLE_ROWS, SAMPLE_ROWS)

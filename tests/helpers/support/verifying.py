@@ -1,0 +1,23 @@
+"""The comparison of replicas as one script, which needs no runner."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from timetier.cluster.admin.verify import VerifyProgress, VerifyReport, VerifySettings, _Comparison, _require_comparable
+from timetier.cluster.placement.routing import Routing
+from timetier.cluster.scripting.effects import Script
+
+
+def verify_replicas(
+    routing: Routing,
+    *,
+    settings: VerifySettings | None = None,
+    table: bytes | None = None,
+    mend: bool = False,
+    progress: Callable[[VerifyProgress], None] = lambda _: None,
+) -> Script[VerifyReport]:
+    """Do what `verify_in_shares` does, for one group after the other."""
+    settings = settings or VerifySettings()
+    _require_comparable(routing, settings)
+    return (yield from _Comparison(routing, settings, table, mend, progress, range(routing.topology.buckets)).run())
