@@ -212,7 +212,10 @@ MENDS: Mapping[Internal, _Mend] = {
     Internal.CHUNKS: _Mend(_search_chunks),
     Internal.PREFIXES: _Mend(_check_claims),
     Internal.PLACEMENT: _Mend(lambda view, _timeline, _mending: catch_up_with_nodes(view)),
-    Internal.BACKUPS: _Mend(lambda view, _timeline, _mending: expect_any_backup(view)),
+    Internal.BACKUPS: _Mend(
+        lambda view, _timeline, _mending: expect_any_backup(view),
+        "a drill may no longer be kept from its original's folder of backups",
+    ),
     Internal.RESTORE: _Mend(_search_chunks),
     Internal.TOKENS: _Mend(_name_tokens),
     Internal.REVOKED: _Mend(

@@ -49,7 +49,9 @@ from timetier.cluster.messages import (
     FoundItems,
     Message,
     Open,
+    Pages,
     ReadItems,
+    ReadPages,
     Scan,
     Scanned,
     Settle,
@@ -200,6 +202,9 @@ class StorageModel:
             return self._points(message) if POINT in message.wants else self._check(message)
         if isinstance(message, ReadItems):
             return self._items(message)
+        if isinstance(message, ReadPages):  # only for the version of one timeline
+            (timeline,) = message.timelines
+            return Pages(bytes((OK,)), pack_i64([self.stored(timeline).version]), bytes(1), [[]])
         assert isinstance(message, Write), message
         self.before_write()
         return self._write(message)
