@@ -23,7 +23,7 @@ from .machines import HEAD, ZONE_A, Machines, Trial, run_trial
 _CONFIG = {
     "buckets": 256,
     "zones": {"names": ["a", "b", "c"]},
-    "network": {"tcp_host": "auto"},
+    "network": {"tcp_host": "auto", "allow_plain_tcp": True},
     "storage": {"groups": 3},  # the fewest with a wave of several nodes after the canary
     "sink": {"every": None},
     "gateway": {"count": 0},
