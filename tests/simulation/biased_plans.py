@@ -645,9 +645,17 @@ def copies(seed: int) -> Plan:
 
 
 def expiring_watchers(seed: int) -> Plan:
-    """Clients watch timelines whose items expire, on replicas that may not know that yet."""
+    """Clients watch timelines whose items expire, on replicas that may not know that yet.
+
+    With odd seeds nothing is replaced or sinks, so that a late watcher finds expired items in the logs.
+    """
     plan = retention(seed)
-    return replace(plan, shape=replace(plan.shape, follows=True))
+    shape = replace(plan.shape, follows=True)
+    if seed % 2 == 0:
+        return replace(plan, shape=shape)
+    shape = replace(shape, follows_late=True, log_keep_entries=200, log_keep_s=LONG_KEEP_S, cold_after_us=10_000_000)
+    operations = _operations(stream(seed, "expiring watchers"), shape, 60, {"append": 10, "page": 2})
+    return replace(plan, shape=shape, operations=operations)
 
 
 def datasets(seed: int) -> Plan:

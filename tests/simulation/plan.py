@@ -80,6 +80,7 @@ class Shape:
     grows: bool = False  # buckets move between one and two groups
     cold_grows: bool = False  # blocks move between one and two cold groups
     follows: bool = False  # clients watch all timelines
+    follows_late: bool = False  # a further one begins from the first versions, when an item has just expired
     has_keys: bool = False  # writes have idempotency keys, and are retried through another store
     reuses_keys: bool = False  # and their keys come back with another version, or with other content
     keys_for_s: float = 0.0  # if not 0, so short that only holds keep the keys of a group's work

@@ -86,6 +86,18 @@ class SimWatcher:
         if self._lives_s:
             world.later(self._random.uniform(0.0, 2 * self._lives_s), self._again)
 
+    def begin_at_expiry(self) -> None:
+        """Start it as soon as an item has expired, while the logs still have that; else when the faults end."""
+        world, histories = self._world, {owner: self._world.checks.truth.of(_timeline(owner)) for owner in self._kept}
+        if world.loop.time() > world.plan.shape.duration_s or any(
+            split_item_key(key)[0] < self._horizon(owner)
+            for owner, history in histories.items()
+            for key in history.items(history.version)
+        ):
+            self.begin()
+        else:
+            world.later(0.005, self.begin_at_expiry)
+
     def end(self) -> None:
         """Kill it for good."""
         self._lives_s = 0.0
@@ -253,8 +265,11 @@ def tighten(patch: pytest.MonkeyPatch) -> None:
 
 
 def watch_all(world: World) -> list[SimWatcher]:
-    """Start two watchers, one of which is killed now and then."""
+    """Start two watchers, one of which is killed now and then, and maybe a late one."""
     processes = [SimWatcher(world, "follower"), SimWatcher(world, "mortal-follower", lives_s=0.7)]
     for watcher in processes:
         watcher.begin()
+    if world.plan.shape.follows_late:
+        processes.append(SimWatcher(world, "late-follower"))
+        processes[-1].begin_at_expiry()
     return processes
