@@ -24,7 +24,7 @@ from .world import World
 ROOT = Path(__file__).parents[2]
 FOUND_FAULTS = [("everything", seed) for seed in (501417, 501898, 1001090, 1500664, 173791432039, 471717565000)]
 FOUND_FAULTS += [("keep last", 7000163), ("everything", 73), ("clocks", 5500063), ("drops", 5901463)]
-FOUND_FAULTS += [("everything", 5905871), ("merges", 85348), ("group down", 104)]
+FOUND_FAULTS += [("everything", 5905871), ("merges", 85348), ("group down", 104), ("everything", 8126168)]
 
 
 @pytest.fixture

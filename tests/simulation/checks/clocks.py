@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from timetier.cluster.keys import is_system, split_item_key, split_timeline
 from timetier.cluster.messages import CLOCK_TOLERANCE_US, DELETE, PUT, WIPE, Message, PeerBatch, Write
+from timetier.cluster.timelines.fences import is_expiry
 
 from ..plan import BASE_US, TABLE
 from ..trace import show_timeline
@@ -28,7 +29,7 @@ class ClockChecks:
 
     def __init__(self, world: World) -> None:
         self.on_wipe: Callable[[str, str, float], None] = lambda _job, _owner, _since_s: None
-        self.on_fence: Callable[[str, str, float], None] = self.on_wipe  # when an attempt of a drop stops another
+        self.on_fence: Callable[[str, str, float], None] = self.on_wipe  # for a version that changes no item
         self._world = world
         self._is_on = world.plan.shape.exact_clocks
         self._sent: dict[bytes, tuple[str, float]] = {}  # by request id: who has first sent it, and when
@@ -57,11 +58,11 @@ class ClockChecks:
                 world.report("times are within bounds", f"{show_timeline(timeline)} has taken an item at {timestamp}")
         if IN_FORMER_UNIT in (entry.values or ()):
             world.report("times are in the table's unit", f"{show_timeline(timeline)} has an item in a former unit")
-        senders = [self._sent[one] for one in entry.request_ids if one in self._sent]
-        for sender, sent_s in senders if table == TABLE.encode() else ():
+        senders = [(*self._sent[one], is_expiry(one)) for one in entry.request_ids if one in self._sent]
+        for sender, sent_s, renews in senders if table == TABLE.encode() else ():
             if WIPE in entry.kinds and sender.startswith("drop"):
                 self.on_wipe(sender, owner.decode(), sent_s)
-            elif sender.startswith("drop"):
+            elif sender.startswith("drop") or renews:
                 self.on_fence(sender, owner.decode(), sent_s)
             elif WIPE in entry.kinds and sender.startswith(("sink", "purge")):
                 self.on_wipe(sender, owner.decode(), sent_s)
