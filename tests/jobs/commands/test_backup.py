@@ -120,13 +120,13 @@ def test_the_drill(ray_session: None, local_ray: LocalRay, tmp_path: Path) -> No
     checked = shell.run(OLD, "backup", "backups", "--verify")
     assert (checked["ok"], checked["timelines"], checked["items"]) == (True, report["timelines"], report["items"])
     with cluster(config_of(tmp_path, NEW, 2)) as store:
-        refused = shell.run(NEW, "restore", "backups", "--drill", "--name", "day", status=1)
+        refused = shell.run(NEW, "restore", "backups", "--replace", "--name", "day", status=1)
         assert "day/manifest.json is missing" in refused["error"]
         assert "serves no requests" not in refused["error"]
         damage = next((tmp_path / "backups" / "night").glob("items-*.arrow"))
         good = damage.read_bytes()
         damage.write_bytes(good[:-100] + bytes((good[-100] ^ 4,)) + good[-99:])
-        told = shell.run(NEW, "restore", "backups", "--drill", status=1)["error"]
+        told = shell.run(NEW, "restore", "backups", "--replace", status=1)["error"]
         assert damage.name in told
         assert "the cluster serves no requests until it is finished" in told
         state = shell.run(NEW, "status")
@@ -135,7 +135,7 @@ def test_the_drill(ray_session: None, local_ray: LocalRay, tmp_path: Path) -> No
         given_up = shell.run(NEW, "restore", "--abandon")["abandoned"]
         assert given_up.startswith("night-"), "nothing was installed yet"
         damage.write_bytes(good)
-        restored = shell.run(NEW, "restore", "backups", "--drill")
+        restored = shell.run(NEW, "restore", "backups", "--replace")
         assert (restored["timelines"], restored["items"]) == (report["timelines"], report["items"])
         assert everything(store, ("commits", "moments")) == expected
         busy = store.table("moments").timeline("busy", limit=1)
