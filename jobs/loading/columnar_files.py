@@ -106,6 +106,7 @@ def _exact(coarse: pa.Array, fine: pa.Array, *, keeps_type: bool = True) -> pa.A
     if kind == fine.type:
         return coarse
     if pa.types.is_timestamp(kind):
+        coarse = _unwrapped(coarse, fine)
         try:
             coarse.cast(fine.type)
         except pa.ArrowInvalid:
@@ -126,6 +127,18 @@ def _exact(coarse: pa.Array, fine: pa.Array, *, keeps_type: bool = True) -> pa.A
     if pa.types.is_fixed_size_list(kind):
         return pa.FixedSizeListArray.from_arrays(values, kind.list_size, mask=nulls)
     return type(coarse).from_arrays(coarse.offsets, values, mask=nulls)
+
+
+def _unwrapped(coarse: pa.Array, fine: pa.Array) -> pa.Array:
+    """Correct the times before 1970 of pyarrow 21 and earlier, which read as microseconds are 2**64 nanoseconds late.
+
+    Its nanoseconds of the day are negative. A true time of those centuries has no nanoseconds, as no program holds it.
+    """
+    micros, nanos = coarse.cast(pa.int64()), fine.cast(pa.int64())
+    is_late = pc.and_(pc.greater(micros, 2**63 // 1_000), pc.less_equal(micros, 2**64 // 1_000))
+    if not pc.any(pc.and_(is_late, pc.not_equal(nanos, pc.multiply(micros, 1_000)))).as_py():
+        return coarse
+    return pc.if_else(is_late, pc.divide(pc.subtract(nanos, 999), 1_000), micros).cast(coarse.type)
 
 
 # ---------------------------------------------------------------- Arrow

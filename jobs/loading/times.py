@@ -200,7 +200,9 @@ class TimeReader:
             plain = texts
             for pattern, by in _TO_ISO:
                 plain = pc.replace_substring_regex(plain, pattern, by)
-            for zone in (None, "UTC"):
+            # Beyond these centuries pyarrow 21 lets nanoseconds overflow in silence.
+            fits = unit == "us" or pc.all(pc.match_substring_regex(plain, "^(1[7-9]|2[01])"), min_count=0).as_py()
+            for zone in (None, "UTC") if fits else ():
                 try:
                     moments = plain.cast(pa.timestamp(unit, zone))
                 except pa.ArrowInvalid:

@@ -108,6 +108,14 @@ def test_times_of_spark_keep_both_their_nanoseconds_and_their_century(tmp_path: 
     assert list(load_path(path, COLUMNS, per_second=10**9).items) == [(b"a", NANOS, b"")]
 
 
+def test_times_before_1970_that_an_old_pyarrow_has_written_keep_their_century(tmp_path: Path) -> None:
+    rows = {"who": ["a"], "at": [1], "v": pa.array([1], pa.timestamp("ns"))}
+    content = parquet(rows, use_deprecated_int96_timestamps=True, store_schema=False)
+    written_so, negative = (struct.pack("<qi", nanos, 2_440_588) for nanos in (1, -1_000))
+    path = written(tmp_path / "rows.parquet", content.replace(written_so, negative))
+    assert values(path) == [{"v": "1969-12-31 23:59:59.999999000"}]
+
+
 def part(folder: Path, name: str, owner: str) -> bytes:
     return write_table(folder, pa.table({"who": [owner] * 4, "at": [1, 2, 3, 4]}), name).read_bytes()
 
