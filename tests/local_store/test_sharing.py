@@ -154,6 +154,8 @@ def test_it_joins_and_takes_over_a_store_of_the_previous_release(tmp_path, monke
         with timetier.local(folder, config=SMALL) as store:
             assert append(store) == 2 and store.sink(before="2200-01-01")["rows"] == 2
             monkeypatch.setenv("TIMETIER_DATA", str(folder))
+            monkeypatch.delenv("RAY_ADDRESS", raising=False)  # earlier tests may have connected this process to a Ray
+            monkeypatch.setattr("timetier.actors.runtime.store_choice.is_connected", lambda: False)
             as_by_erase = follow_sink("timetier", SinkOptions(keep_changes=True), lambda *_: None)
             assert store.run(as_by_erase)["state"] == "succeeded"
             old.kill()

@@ -18,6 +18,7 @@ from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.cold_placement import ObjectPrefix
+from timetier.cluster.keys import table_in
 from timetier.cluster.object_stores.cloud import open_store
 
 pytestmark = pytest.mark.long
@@ -101,7 +102,10 @@ def test_a_cluster_that_is_lost_with_its_objects_is_restored_under_a_new_prefix(
             minio.remove(f"{old.url}/{key}")
         async with BucketCluster(tmp_path / "b", minio) as new:
             await restore_backup(new.view, new.client, new, target, find_backup(target, None), settings=QUICK)
-            assert await new.pages(old.timelines) == expected
+            before, expected = expected, await new.pages(old.timelines)
+            for timeline, (version, rows) in before.items():
+                is_renewed = bool(new.topology.policy(table_in(timeline).decode()).retention)
+                assert (expected[timeline][0] > version, expected[timeline][1]) == (is_renewed, rows)
             new.runs = old.runs
             assert (await new.run(START_S + 60, purge=True)).purged, "it owns its prefix"
             assert new.marks_in_bucket() == {"kept"}
