@@ -16,7 +16,7 @@ from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, timeline_key, timestamp_floor
 from timetier.cluster.scripting.drive import drive
-from timetier.cluster.timelines.deleted_spans import DeletedSpan
+from timetier.cluster.timelines.deleted_spans import NO_SPAN, DeletedSpan
 from timetier.cluster.transport.reads_and_writes import write
 from timetier.cluster.transport.write_requests import erase_request
 from timetier.jobs.commands.explain import explanation_text
@@ -111,8 +111,9 @@ def test_every_part_takes_spans_at_the_ends_of_time(tmp_path: Path) -> None:
             await tiers.sink()
             await check(tiers)
             async with table.watch(owners, after=dict.fromkeys(owners, 1)) as changes:
-                kinds = [(await anext(changes)).kind for _ in owners]
-            assert kinds == ["clear_range"] * len(owners)
+                told = {owner for owner, span in zip(owners, SPANS, strict=True) if (span.low, span.high) != NO_SPAN}
+                found = [await anext(changes) for _ in told]
+            assert {(change.owner, change.kind) for change in found} == {(owner, "clear_range") for owner in told}
 
     virtual_time.run(main(), real_threads=True)
 
