@@ -104,7 +104,7 @@ def test_a_cluster_that_is_lost_with_its_objects_is_restored_under_a_new_prefix(
             await restore_backup(new.view, new.client, new, target, find_backup(target, None), settings=QUICK)
             before, expected = expected, await new.pages(old.timelines)
             for timeline, (version, rows) in before.items():
-                is_renewed = bool(new.topology.policy(table_in(timeline).decode()).retention)
+                is_renewed = bool(new.view.routing.policy(table_in(timeline).decode()).retention)
                 assert (expected[timeline][0] > version, expected[timeline][1]) == (is_renewed, rows)
             new.runs = old.runs
             assert (await new.run(START_S + 60, purge=True)).purged, "it owns its prefix"
