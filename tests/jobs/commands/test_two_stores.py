@@ -46,7 +46,7 @@ ARGUMENTS = {
     "scale": "--cache-nodes 2",
     **dict.fromkeys(("disk retry", "disk replace"), "cold-0-0 0"),
     "backup": "copies",
-    "restore": "copies",
+    "restore": "copies --drill",
 }
 
 
