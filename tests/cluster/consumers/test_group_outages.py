@@ -159,7 +159,7 @@ def test_workers_of_the_earlier_release_find_each_record(tmp_path: Path) -> None
         await create(cluster, "earlier")
         await erase(cluster, ["ann"], as_release_0_7=False)
         records = await cluster.run(erasure_records._read_records(cluster.store.view, "t", [b"ann"]))
-        assert records == {b"ann": ErasedOwner(2, ["earlier"])}
+        assert records == {b"ann": ErasedOwner(2, ["earlier"], has_id=True)}
 
     play(tmp_path, steps, storage_groups=2)
 
