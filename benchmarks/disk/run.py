@@ -26,6 +26,7 @@ from timetier.cluster.support.folder_size import folder_size
 
 from ..harness.command import Output, Report, chosen_options, output_options, progress, temporary_folder
 from ..harness.machine import describe_machine
+from ..harness.posts import drop_from_page_cache
 from ..harness.processes import Spinners, StartError, ignoring_signals, memory_bytes
 from ..harness.slow_disk import SlowDisk
 from ..systems.running import RunningSystem, WorkerProcess
@@ -144,7 +145,7 @@ class DiskRun:
         """Run the first mix on the plain disk, in steps of one call an owner. Return the seconds of each."""
         progress(f"warming {name}")
         plan, call = self._plan, self._contenders[name].call
-        _drop_from_page_cache(self._folder / name)
+        drop_from_page_cache(self._folder / name)
         calls = 0 if name.startswith("mongodb") else _PEER_CALLS  # its cache is full as soon, and a step takes long
         steps = plan.warm if name in _OURS else min(plan.warm, max(_PEER_STEPS, calls // plan.owners))
         return [call("run_calls", workload=plan.workloads[0], calls=plan.owners) for _ in range(steps)]
@@ -247,13 +248,6 @@ class DiskRun:
         found: dict[str, Any] = contender.slice(workload, api, seconds)
         found["cached_ms"] = latencies_within(contender.prober.call("stop_probe"), *found.pop("span"))
         return found
-
-
-def _drop_from_page_cache(folder: Path) -> None:
-    """Have a system read its files from the disk. A copy is in the kernel's cache, and a hard link may be."""
-    for path in filter(Path.is_file, folder.rglob("*")):
-        with contextlib.suppress(FileNotFoundError), path.open("rb") as file:  # the system is running
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 @click.command(help=__doc__)

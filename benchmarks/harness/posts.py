@@ -1,4 +1,4 @@
-"""Values that compress about as text does, and the bytes that folders take on their disk."""
+"""Values that compress about as text does, and the files of a folder on their disk."""
 
 from __future__ import annotations
 
@@ -37,3 +37,11 @@ def disk_bytes(folder: Path) -> int:
             with contextlib.suppress(FileNotFoundError):
                 total += os.lstat(Path(parent, name)).st_blocks * 512
     return total
+
+
+def drop_from_page_cache(folder: Path) -> None:
+    """Have the files of a folder be read from the disk. The kernel drops only what it has written there."""
+    os.sync()
+    for path in filter(Path.is_file, folder.rglob("*")):
+        with contextlib.suppress(FileNotFoundError), path.open("rb") as file:  # its system is running
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)

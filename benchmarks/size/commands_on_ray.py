@@ -1,4 +1,4 @@
-"""A backup and a restore by the commands, on Ray: killed half way and run again, or undisturbed and by the clock.
+"""A backup and a restore by the commands, on Ray: killed half way, and run again.
 
 The clusters have the default configuration. An owner has 100 items of 100 bytes of text. The restore's three replicas
 are killed with its command.
@@ -22,7 +22,6 @@ from timetier.actors.temporary import running_cluster
 from timetier.cluster.config.model import Config, load_config
 
 from ..harness.command import progress
-from ..harness.nodes import with_one_replica
 from ..harness.prefill import fill_engine
 from ..harness.processes import cpu_seconds, peak_memory_bytes
 from ..harness.rejoins import WAIT_S
@@ -30,7 +29,6 @@ from .phases import TABLE, Posts
 
 _OLD, _NEW = "timetier-old", "timetier-new"
 _ITEMS_A_GB = 8_400_000
-_LARGEST_GB = 250  # of a replica, by the manual
 _PER_OWNER = 100
 _HALF = 0.4  # of the source's size: a backup and a restored replica lack most of its log
 _SAMPLE = 200
@@ -164,20 +162,3 @@ def measure(folder: Path, gb: float) -> dict[str, float]:
         figures |= _figures("restore_again", second)
         _check_restored(second, data)
     return figures
-
-
-def measure_by_the_clock(folder: Path, gb: float) -> dict[str, float]:
-    """Return the same for a restore to a single replica, and how long one of the largest group would take.
-
-    In production each replica has a machine of its own, and all work at once. Three would share this one's cores.
-    """
-    data, size = _fill(folder, gb)
-    figures = {"gb": size / 1e9, "items": float(len(data))}
-    with _empty_cluster(folder, with_one_replica(load_config(None))):
-        with _filled_cluster(folder) as replicas:
-            figures |= _figures("backup", _run(_command("backup", folder, _OLD), replicas))
-        os.sync()  # else the disk would write the backup during the restore
-        restore = _run(_command("restore", folder, _NEW), _replica_pids(_NEW))
-        _check_restored(restore, data)
-    hours = restore.seconds * _LARGEST_GB / figures["gb"] / 3_600
-    return figures | _figures("restore", restore) | {f"restore_hours_for_{_LARGEST_GB}_gb": hours}

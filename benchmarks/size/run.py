@@ -2,9 +2,10 @@
 
     python -m benchmarks.size [--part NAME]... [--earlier CHECKOUT] [--json] [--quick]
 
-`phases` takes whole clusters on Ray through a load, the mix, a sink, a rejoin and a restart. `large` wipes a large
-replica while clients call. `scrub` runs the mix with and without scrubbing. `groups` runs the daily jobs on 1, 4 and 16
-groups. The other parts measure one cost each. `--earlier` pairs them, and one group, with another release.
+`phases` takes whole clusters on Ray through a load, the mix, a sink, a rejoin and a restart. `real` runs each job on
+gigabytes that are not in the kernel's cache. `large` wipes a large replica while clients call. `scrub` runs the mix
+with and without scrubbing. `groups` runs the daily jobs on 1, 4 and 16 groups. The other parts measure one cost each.
+`--earlier` pairs them, and one group, with another release.
 """
 
 from __future__ import annotations
@@ -53,9 +54,8 @@ _COSTS = {
     "postgres": _Part("postgres_copies", "measure", _BULK_ITEMS, 20_000),
 }
 _BULK = "restores", "loads", "exports", "postgres"
-_ON_RAY = {"killed": "measure", "clock": "measure_by_the_clock"}
 _UNPAIRED = "bad-block", "postgres"  # an earlier release rejoins after a bad block
-_PARTS = (*_COSTS, "large", "killed", "clock", "scrub", "groups", "phases")
+_PARTS = (*_COSTS, "large", "killed", "real", "scrub", "groups", "phases")
 
 
 def _figures(part: _Part, quick: bool, earlier: Path | None = None) -> dict[str, float]:
@@ -111,7 +111,7 @@ def text(report: Report) -> str:
         columns = ["now", "earlier", "ratio"]
         rows = [[name, *(f"{one[of]:,.2f}" if of in one else "-" for of in columns)] for name, one in costs.items()]
         tables.append(table_of(["CPU of all processes, or bytes", *columns], rows))
-    for runs in filter(None, (report.get("large"), report.get("killed"), report.get("clock"))):
+    for runs in filter(None, (report.get("large"), report.get("killed"), report.get("real"))):
         header, *rows = ([name, *(f"{run[name]:,.1f}" for run in runs)] for name in runs[0])
         tables.append(table_of(header, rows))
     if scrub := report.get("scrub"):
@@ -149,8 +149,17 @@ def text(report: Report) -> str:
     multiple=True,
     default=(0.2, 2),
     show_default=True,
-    help="Of a replica in `killed` and `clock`; repeat it. The temporary folder needs eight times as much.",
+    help="Of a replica in `killed`; repeat it. The temporary folder needs eight times as much.",
 )
+@click.option(
+    "--real-gb",
+    type=click.FloatRange(0.005),
+    multiple=True,
+    default=(0.5, 5),
+    show_default=True,
+    help="Of a replica in `real`; repeat it. The temporary folder needs eight times as much.",
+)
+@click.option("--value-bytes", type=click.IntRange(16, 100_000), default=2_000, show_default=True, help="In `real`.")
 @click.option(
     "--items",
     type=click.IntRange(phases.PER_OWNER),
@@ -178,8 +187,12 @@ def main(output: Output, quick: bool, parts: tuple[str, ...], rounds: int, earli
             elif name == "large":
                 large = [_Part("rejoin", "measure_beside_clients", gb, 0.01) for gb in sizes["gb"]]
                 report["large"] = [_figures(part, quick) for part in (large[:1] if quick else large)]
-            elif name in _ON_RAY:
-                runs = [_Part("commands_on_ray", _ON_RAY[name], gb, 0.05) for gb in sizes["killed_gb"]]
+            elif name == "killed":
+                runs = [_Part("commands_on_ray", "measure", gb, 0.05) for gb in sizes["killed_gb"]]
+                report[name] = [_figures(part, quick) for part in (runs[:1] if quick else runs)]
+            elif name == "real":
+                shapes = [{"gb": gb, "value_bytes": sizes["value_bytes"]} for gb in sizes["real_gb"]]
+                runs = [_Part("real_size", "measure", shape, shape | {"gb": 0.005}) for shape in shapes]
                 report[name] = [_figures(part, quick) for part in (runs[:1] if quick else runs)]
             elif name == "groups":
                 report["groups"] = _group_runs(sizes["groups"], sizes["group_items"], quick, earlier, rounds)

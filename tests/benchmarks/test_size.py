@@ -24,6 +24,7 @@ def test_a_small_run_measures_each_phase(local_ray: LocalRay, ray_folder: Path) 
     assert {"load_us_an_item_at_100", "write_us_an_item_at_3"} <= set(report["costs"])
     assert report["large"][0]["rejoin_s"] > 0
     assert report["killed"][0]["restore_again_seconds"] > 0
-    assert report["clock"][0]["restore_hours_for_250_gb"] > 0
+    jobs = "load", "export", "backup", "sink", "rejoin", "restore"
+    assert all(report["real"][0][f"{job}_cpu_s"] > 0 for job in jobs)
     assert [side["read_mib_per_s"] > 0 for side in report["scrub"]] == [False, True, True]
     assert report["groups"]["2"]["backup_tasks"] > 0 and "2 groups to 1" in text(report)
