@@ -36,6 +36,9 @@ class SimLoader:
     def seek_many(self, keys: list[bytes]) -> None:
         self.get_many(keys)
 
+    def scan_many(self, ranges: Sequence[tuple[bytes, bytes]], most_bytes: int) -> None:
+        self.get_many([low for low, _ in ranges])
+
     def sample(self, key: bytes, *, is_seek: bool) -> float:
         return 2 * slow_reads.SLOW_S * (zlib.crc32(key + b"%d" % self._engine.sequence) % 5 < 2)
 

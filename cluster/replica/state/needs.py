@@ -6,11 +6,12 @@ messages, and the reading, are in `storage/prefetch/prefetcher.py`. Work in slic
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from itertools import islice
 
+from ...support.key_ranges import KeyRange
 from .engine import Engine
 from .rows import TimelineMeta, meta_key, prefix_end
 
@@ -32,6 +33,7 @@ class Part(Enum):
     VISIT = auto()  # those of `upkeep/old_entries.py`
     LINKS = auto()  # its entries in the directory of links, and its newest `count` windows; not the timeline itself
     NAMES = auto()  # the meta rows from this key on, which need not be that of a timeline
+    ROWS = auto()  # those with `names`, and the first `count` bytes of those in `ranges`, which ascend; no timeline
 
 
 @dataclass(slots=True)
@@ -45,6 +47,8 @@ class Need:
     count: int = 0
     version: int = 0
     meta: TimelineMeta | None = None
+    names: Sequence[bytes] = ()
+    ranges: Sequence[KeyRange] = ()
 
 
 class Upcoming:

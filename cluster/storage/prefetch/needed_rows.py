@@ -2,7 +2,8 @@
 
 Only reads by key can run there, so the keys are found step by step: a meta row has the timeline's version, and its log
 records have the keys of its items. For a scan it takes one item in every few kilobytes, and loads the blocks that a
-seek to that item would read. All of this is a guess from rows that may change meanwhile, and nothing is returned.
+seek to that item would read. The keys of a range over many timelines come from the indexes of the files. All of this is
+a guess from rows that may change meanwhile, and nothing is returned.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from ...replica.queries.reads import MAX_PROBED_VERSIONS, RECORDS_BY_KEY
 from ...replica.state.link_directory import decode_head, entries_in, head_key, owner_hash_of, shard_key_of, window_key
 from ...replica.state.needs import Need, Part
 from ...replica.state.request_ids import FEW_ENTRIES
-from ...replica.state.row_kinds import RECEIPT_INDEX
+from ...replica.state.row_kinds import META, RECEIPT_INDEX, end_of
 from ...replica.state.rows import (
     TimelineMeta,
     decode_record,
@@ -29,6 +30,7 @@ from ...replica.state.rows import (
 )
 from ...replica.state.sink_bounds import table_prefix_of
 from ...replica.upkeep.old_entries import SHORT_LOG
+from ...support.key_ranges import KeyRange
 
 MOST_BYTES = 1 << 20  # of the items of one need, as far as their size is known
 MOST_RECORDS = 64  # of one need
@@ -39,13 +41,14 @@ _ROW_BYTES = 50  # of a row, besides the item's key and value
 _LONGEST_STRIDE = 8
 _SMALL_ENTRIES = 8  # up to this many, which together fill no block, are found by seeks to both ends
 _ROWS_AT_ONCE = 4  # each may have a megabyte
+_NAMES_BYTES = 64 << 10  # of the meta rows that a slice lists
 
 _Items = list[tuple[int, list[bytes]]]
 """Log entries, each with the keys of its items."""
 
 
 class Blocks(Protocol):
-    """Loads blocks of an engine into its cache, in any thread. Both methods raise EngineFailed."""
+    """Loads blocks of an engine into its cache, in any thread. All methods raise EngineFailed."""
 
     def get_many(self, keys: list[bytes]) -> list[bytes | None]:
         """Return the committed values of rows."""
@@ -53,21 +56,30 @@ class Blocks(Protocol):
     def seek_many(self, keys: list[bytes]) -> None:
         """Load the blocks that a scan reads when it begins at one of these keys."""
 
+    def scan_many(self, ranges: Sequence[KeyRange], most_bytes: int) -> None:
+        """Load the first blocks that scans of some ascending ranges read."""
+
 
 def load(blocks: Blocks, needs: Sequence[Need]) -> None:
     """Load the blocks for some needs, with as few calls as possible: each has to get the interpreter back."""
     _load_links(blocks, [need for need in needs if need.part is Part.LINKS])
-    needs = [need for need in needs if need.part is not Part.LINKS]
+    for need in needs:
+        if need.names:
+            blocks.get_many(list(need.names))
+        if need.part is Part.NAMES:
+            blocks.scan_many([(meta_key(need.timeline), end_of(META))], _NAMES_BYTES)
+        elif need.ranges:
+            blocks.scan_many(need.ranges, need.count)
+    needs = [need for need in needs if need.part not in (Part.LINKS, Part.NAMES, Part.ROWS)]
     reads = [_Reads(need, meta) for need, meta in zip(needs, _metas(blocks, needs), strict=True) if meta is not None]
     names = [log_key(one.need.timeline, entry) for one in reads for entry in one.entries]
     records = iter(blocks.get_many(names) if names else ())
     for one in reads:
         one.take(_items_of(one.entries, list(islice(records, len(one.entries)))))
-    seeks = [meta_key(need.timeline) for need in needs if need.part is Part.NAMES]
     rows = [name for one in reads for name in one.rows]
     for at in range(0, len(rows), _ROWS_AT_ONCE):
         blocks.get_many(rows[at : at + _ROWS_AT_ONCE])
-    if seeks := seeks + [name for one in reads for name in one.seeks]:
+    if seeks := [name for one in reads for name in one.seeks]:
         blocks.seek_many(seeks)
 
 
@@ -101,13 +113,15 @@ def first_read(need: Need) -> tuple[bytes, bool]:
             return RECEIPT_INDEX + need.timeline + need.key, False
         case Part.LINKS:
             return head_key(table_prefix_of(need.timeline)), False
+        case Part.ROWS if need.ranges:
+            return need.ranges[0][0], True
         case _:
             return meta_key(need.timeline), False
 
 
 def _metas(blocks: Blocks, needs: Sequence[Need]) -> list[TimelineMeta | None]:
     """Return the state of each need's timeline, None if it has none."""
-    absent = [need.timeline for need in needs if need.meta is None and need.part is not Part.NAMES]
+    absent = [need.timeline for need in needs if need.meta is None]
     # Loading a timeline looks for an entry after its meta row. That takes the same Bloom filters as any other entry.
     names = [*map(meta_key, absent), *[log_key(timeline, 0) for timeline in absent]]
     names += [RECEIPT_INDEX + need.timeline + need.key for need in needs if need.part is Part.RECEIPT]

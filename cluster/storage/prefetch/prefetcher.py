@@ -8,11 +8,11 @@ each peer. Work in slices announces its needs, and pauses for them.
 
 Threads load what client reads need, a write's timeline (on its proposer also its idempotency key, the item of its
 condition, and the newest item for a first append), the log entries for a peer that catches up, and the next timelines
-of maintenance and of scans. The event loop still waits for the disk when it
+of maintenance, of lists and of scans. The event loop still waits for the disk when it
 
 * reads beyond `needed_rows.MOST_BYTES`, or items whose log entries are gone, apart from the first block of the range;
 * cuts a long log, copies a timeline or bucket, or compares the replica with its peers;
-* lists owners, tables or changes, or answers `tiers`, `explain`, a cold dataset or a watch that is behind;
+* lists tables, reads the journal for changes, or answers `tiers`, `explain` or a watch that is behind;
 * opens table files for the threads, all before the first slow scan and then each new one, in about five small reads
   that the page cache normally serves;
 * times a read.

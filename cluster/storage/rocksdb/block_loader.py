@@ -3,7 +3,8 @@
 rocksdict releases the GIL while it gets a list of keys, but not while an iterator seeks. A seek reads a block from each
 file of level 0 and from each level, and a get skips nearly all of these by their Bloom filters. So the files are opened
 a second time, as a *secondary instance* that ignores the filters and shares the block cache: there a get of a key that
-does not exist reads the very blocks of a seek to it. A block's place in the cache depends on its file alone.
+does not exist reads the very blocks of a seek to it. A block's place in the cache depends on its file alone. For a
+range of keys, the indexes of the files (`table_reader.py`) give one such key in each block.
 
 The secondary instance writes nothing but its own text log, and is given no write-ahead log, so it has no memtables.
 No result comes from it. It is opened for the first seek, which a node with a fast disk never asks for. But to
@@ -17,28 +18,38 @@ reports no error. It would keep its old files open, and so their space taken. So
 from __future__ import annotations
 
 import contextlib
+import heapq
+import os
 import shutil
 import threading
 import time
-from collections.abc import Callable, Iterator
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache, partial
+from itertools import groupby, islice
+from operator import itemgetter
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 from rocksdict import AccessType, Options, Rdict, ReadOptions
 
 from ...replica.state.engine import EngineFailed
+from ...support.key_ranges import KeyRange
 from ...support.process_usage import cpu_wait_s
 from .engine_folder import with_real_paths
+from .options import BLOCK_BYTES
+from .table_reader import BadBlock, TableIndex
 
 SECONDARY_FOLDER = "secondary"
 RETRY_S = 10.0  # after the secondary instance has failed
 ASTRAY_FOR_S = 2.0  # until it is replaced: a read in progress keeps old files too
 EARLY_FROM_TABLES = 128
 _FAMILY = "default"
+_INDEXES_KEPT = 32  # a scan is in one file of each level, and in all of level 0
 
 
 class BlockLoader:
-    """Reads of one open database. `get_many`, `seek_many` and `refresh` may run in any threads.
+    """Reads of one open database. Those of many keys, and `refresh`, may run in any threads.
 
     They raise EngineFailed, also after `stop`. `secondary_options`: those of the secondary instance in a folder.
     """
@@ -52,6 +63,8 @@ class BlockLoader:
         self._version: int | None = None  # of the database, when the secondary instance last caught up
         self._astray_since: float | None = None  # from when on it has had other files than the database
         self._retry_at = 0.0
+        self._files: tuple[int | None, list[dict[str, Any]]] = None, []  # of a version of the database
+        self._index_of = lru_cache(_INDEXES_KEPT)(partial(_index_of, folder))
         self._refreshing = threading.Lock()
         self._idle = threading.Condition()
         self._users = 0
@@ -72,6 +85,27 @@ class BlockLoader:
                     secondary.get(list(keys))
                 finally:
                     del secondary  # or the traceback of an error would keep its files open
+
+    def scan_many(self, ranges: Sequence[KeyRange], most_bytes: int) -> None:
+        """Load the first blocks that scans of some ascending ranges read."""
+        with self._in_use():
+            if self._files[0] != (version := self._present_version()):
+                self._files = version, self._db.live_files()
+            low, high = ranges[0][0], ranges[-1][1]
+            files = [file for file in self._files[1] if file["start_key"] < high and low <= file["end_key"]]
+            ascending = groupby(heapq.merge(*[self._keys_of_blocks(file, ranges) for file in files]))
+            keys = [key for key, _ in islice(ascending, most_bytes // BLOCK_BYTES + 1)]
+        self.seek_many(keys)
+
+    def _keys_of_blocks(self, file: dict[str, Any], ranges: Sequence[KeyRange]) -> Iterator[bytes]:
+        """Yield a key in each block of a file that may have rows of the ranges. It is no row, where a get would end."""
+        key: bytes | None = file["start_key"]
+        with contextlib.suppress(FileNotFoundError, BadBlock):  # it was merged, or the replica's own read reports it
+            while key is not None and (at := bisect_right(ranges, key, key=itemgetter(1))) < len(ranges):
+                if (key := max(key, ranges[at][0]) + b"\0") > file["end_key"]:
+                    return
+                yield key
+                key = self._index_of(file["name"].lstrip("/"), file["size"]).end_of_block(key)
 
     @property
     def is_outdated(self) -> bool:
@@ -170,3 +204,11 @@ class BlockLoader:
         options.set_wal_dir(str(own))
         access = AccessType.secondary(str(own))
         return Rdict(str(self._folder), options, column_families={_FAMILY: options}, access_type=access)
+
+
+def _index_of(folder: Path, name: str, size: int) -> TableIndex:
+    def read(start: int, end: int) -> bytes:
+        with (folder / name).open("rb", buffering=0) as file:  # kept open, it would keep the space of a removed file
+            return os.pread(file.fileno(), end - start, start)
+
+    return TableIndex(read, size)

@@ -10,6 +10,7 @@ from ...support.open_files import LEAST_TABLES
 from .tree_shape import MEMTABLES, TreeShape
 
 _BASE_OPTIONS = Path(__file__).with_name("base_options")
+BLOCK_BYTES = 8 << 10  # of rows, before compression
 _SMALL_BLOCK_BYTES = 4 << 10  # partitions of indexes and filters; the block cache has enough slots for these
 _RECORD_FILE_BYTES = 1 << 20  # RocksDB's MANIFEST and LOG grow with each flush and compaction: then they roll over
 _MANIFEST_BYTES_PER_TABLE = 512  # about three times its entry
@@ -91,7 +92,7 @@ def _table_options(cache: Cache) -> BlockBasedOptions:
     table = BlockBasedOptions()
     table.set_format_version(6)  # a later RocksDB has a later default, after which an upgrade could not be undone
     table.set_block_cache(cache)
-    table.set_block_size(8 << 10)
+    table.set_block_size(BLOCK_BYTES)
     table.set_cache_index_and_filter_blocks(True)
     table.set_index_type(BlockBasedIndexType.two_level_index_search())
     table.set_pin_top_level_index_and_filter(False)

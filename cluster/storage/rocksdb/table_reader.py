@@ -15,8 +15,9 @@ The blocks leave no room between them, so their sums and that of the footer cove
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
+from functools import lru_cache, partial
 from struct import Struct
 from typing import NamedTuple
 
@@ -34,6 +35,7 @@ _TRAILER = Struct("<BI")  # compression, checksum
 _WORD = Struct("<I")
 _LAST_BYTE_FACTOR = 0x6B9083D9
 _LZ4 = 4
+_PARTITIONS_KEPT = 4  # of a file's index: scans of several kinds of rows take turns
 
 _INDEX = b"rocksdb.index"
 _PROPERTIES = b"rocksdb.properties"
@@ -77,27 +79,44 @@ class BadBlock(Exception):
         self.block = block
 
 
-class TableLayout:
+class TableIndex:
+    """Which keys the blocks of a table file of `size` bytes have. Raises BadBlock."""
+
+    def __init__(self, read: Read, size: int) -> None:
+        self._footer = Block(size - _FOOTER.size, size, None)
+        _, self._base, metaindex_bytes = _FOOTER.unpack(_checked(read, self._footer))
+        self._metaindex = Block(self._footer.start - _TRAILER.size - metaindex_bytes, self._footer.start, self._base)
+        entries = _entries(_content(read, self._metaindex))
+        self._named = {name: _handle(value, 0, self._base)[0] for name, value in entries}
+        self._is_partitioned = _INDEX_PARTITIONS in dict(_entries(_content(read, self._named[_PROPERTIES])))
+        self._top = _listed_in(read, self._named[_INDEX])
+        self._partition = lru_cache(_PARTITIONS_KEPT)(partial(_listed_in, read))
+
+    def end_of_block(self, key: bytes) -> bytes | None:
+        """Return the greatest key that belongs into the same block of rows; None behind the last. Raises BadBlock."""
+        keys, blocks = self._top
+        if self._is_partitioned and (at := bisect_left(keys, key)) < len(keys):
+            keys, _ = self._partition(blocks[at])
+        return keys[at] if (at := bisect_left(keys, key)) < len(keys) else None
+
+
+class TableLayout(TableIndex):
     """The blocks of a table file of `size` bytes. `rows_end`: the offset after those of rows. Raises BadBlock."""
 
     def __init__(self, read: Read, size: int) -> None:
-        footer = Block(size - _FOOTER.size, size, None)
-        _, self._base, metaindex_bytes = _FOOTER.unpack(_checked(read, footer))
-        metaindex = Block(footer.start - _TRAILER.size - metaindex_bytes, footer.start, self._base)
-        named = {name: self._handle(value, 0)[0] for name, value in _entries(_content(read, metaindex))}
-        self._footer = footer
-        self._deleted_ranges = named.get(_DELETED_RANGES)
-        others = [footer, metaindex, *named.values()]
-        for name, block in named.items():
+        super().__init__(read, size)
+        self._deleted_ranges = self._named.get(_DELETED_RANGES)
+        others = [self._footer, self._metaindex, *self._named.values()]
+        for name, block in self._named.items():
             if name.startswith(_PARTITIONED_FILTER):
-                others += self._listed_in(read, block)
-        indexes = [named[_INDEX]]
-        if _INDEX_PARTITIONS in dict(_entries(_content(read, named[_PROPERTIES]))):
-            indexes = self._listed_in(read, named[_INDEX])
+                others += _listed_in(read, block)[1]
+        indexes = [self._named[_INDEX]]
+        if self._is_partitioned:
+            indexes = self._top[1]
             others += indexes
         starts = {0, size, *(block.start for block in others)}
         for index in indexes:
-            starts.update(block.start for block in self._listed_in(read, index))
+            starts.update(block.start for block in _listed_in(read, index)[1])
         self.rows_end = min(block.start for block in others)
         self._starts = sorted(starts)  # each block reaches to the next, so no byte is left out
 
@@ -124,24 +143,27 @@ class TableLayout:
         has_deletions = self._deleted_ranges is not None and start == self._deleted_ranges.start
         return Block(start, self._starts[number + 1], self._base, start < self.rows_end or has_deletions)
 
-    def _listed_in(self, read: Read, index: Block) -> list[Block]:
-        """Return the blocks that an index lists. Each of its entries has a whole key and a handle."""
-        content = _content(read, index)
-        blocks = []
-        at = 0
-        while at < len(content):
-            shared, at = read_varint(content, at)
-            assert not shared, "an index has another restart interval than 1"
-            key_bytes, at = read_varint(content, at)
-            block, at = self._handle(content, at + key_bytes)
-            blocks.append(block)
-        return blocks
 
-    def _handle(self, content: bytes, at: int) -> tuple[Block, int]:
-        """Decode the offset and the size of a block. Return it, and the offset after them."""
-        start, at = read_varint(content, at)
-        size, at = read_varint(content, at)
-        return Block(start, start + size + _TRAILER.size, self._base), at
+def _listed_in(read: Read, index: Block) -> tuple[list[bytes], list[Block]]:
+    """Return the keys and the blocks that an index lists. Each of its entries has a whole key and a handle."""
+    content = _content(read, index)
+    keys, blocks = [], []
+    at = 0
+    while at < len(content):
+        shared, at = read_varint(content, at)
+        assert not shared, "an index has another restart interval than 1"
+        key_bytes, at = read_varint(content, at)
+        keys.append(bytes(content[at : at + key_bytes]))
+        block, at = _handle(content, at + key_bytes, index.base)
+        blocks.append(block)
+    return keys, blocks
+
+
+def _handle(content: bytes, at: int, base: int | None) -> tuple[Block, int]:
+    """Decode the offset and the size of a block. Return it, and the offset after them."""
+    start, at = read_varint(content, at)
+    size, at = read_varint(content, at)
+    return Block(start, start + size + _TRAILER.size, base), at
 
 
 def _checked(read: Read, block: Block) -> bytes:

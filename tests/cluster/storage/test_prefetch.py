@@ -510,6 +510,22 @@ def test_a_loaded_seek_reads_no_block_also_from_a_file_that_was_written_later(tm
     engine.close()
 
 
+def test_loaded_scans_read_no_block_and_no_more_is_loaded_than_is_asked_for(tmp_path: Path) -> None:
+    engine = engine_with_files(tmp_path)
+    ranges = [(b"00100", b"00900"), (b"01700", b"01702"), (b"01800", b"1")]
+    engine.loader.seek_many([b"00500x"])  # which loads the indexes
+    before = cached_bytes(engine)
+    engine.loader.scan_many([(b"0", b"1")], 1)
+    assert before < cached_bytes(engine) <= before + FILES * 9_000
+    engine.loader.scan_many(ranges, 1 << 20)
+    loaded = cached_bytes(engine)
+    assert [len(list(engine.scan(*one))) for one in ranges] == [800, 2, 200]
+    assert cached_bytes(engine) == loaded
+    assert len(list(engine.scan(b"0", b"1"))) == 2_000
+    assert cached_bytes(engine) > loaded
+    engine.close()
+
+
 needs_open_files = pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs the list of open files")
 
 
