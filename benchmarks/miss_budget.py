@@ -43,7 +43,7 @@ MANY = 50
 CASES = ("cached page", "changed page", "missing item", "missing page")
 _TRACED_CALLS = 3
 _ONE_IN = 10  # calls of `MANY` reads, to single ones
-_LEARNT_S = 0.03  # after a write, until all replicas know that it was chosen
+_LEARNT_S = 0.08  # after a write, until all replicas know that it was chosen
 _COUNTED = {
     encode.__code__: "messages",
     RocksEngine.get.__code__: "gets",

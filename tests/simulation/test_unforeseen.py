@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from timetier.cluster.replica.paxos.acceptor import Acceptor
-from timetier.cluster.replica.paxos.proposer import ChosenNotices
+from timetier.cluster.replica.paxos.notices import ChosenNotices
 
 from .plan import make_plan
 from .runner import run_plan

@@ -46,7 +46,7 @@ def test_erasures_add_files_from_the_log_until_one_replaces_them(
             folder = RecordFolder.of(lambda: target)
             for owner in owners:
                 await drive(record_erasure(view, "t", owner, ErasedOwner(2, [])), carrier)
-                await asyncio.sleep(0.05)  # until each replica knows that it is chosen
+                await asyncio.sleep(0.1)  # until each replica knows that it is chosen
                 await asyncio.gather(folder.update(view, carrier), folder.update(view, carrier))
                 counts.append(len(record_files(target)[tag]))
             assert counts == [1, 2, 3, 4, 4 + 1, 1, 2] and scans.call_count < len(owners)

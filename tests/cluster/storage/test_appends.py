@@ -46,7 +46,7 @@ def test_concurrent_appends_all_succeed_once_and_in_one_order(tmp_path: Path) ->
                 tables.append((await stack.enter_async_context(store)).table("t"))
 
             async def restart() -> None:
-                await asyncio.sleep(0.05)
+                await asyncio.sleep(0.1)
                 for number in range(3):
                     await cluster.stop(number)
                     await cluster.start(number)

@@ -36,6 +36,7 @@ def group_with_one_away(entries: dict[bytes, int]) -> ReplicaGroup:
     for timeline, count in entries.items():
         for entry in range(1, count + 1):
             put(group, timeline, entry)
+    group.run(0.1)  # until both others know that the last entry is chosen
     group.start(AWAY)
     group.run_until(lambda: group.votes(AWAY))
     return group

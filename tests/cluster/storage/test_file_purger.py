@@ -16,7 +16,7 @@ from support.waiting import wait_for
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.keys import bucket_of, item_key
 from timetier.cluster.messages import DELETE, PUT, Message, Purge, Purged
-from timetier.cluster.replica.paxos.proposer import ChosenNotices
+from timetier.cluster.replica.paxos.notices import ChosenNotices
 from timetier.cluster.storage.file_purger import MAX_TICKETS, TicketedRounds
 from timetier.cluster.storage.rocksdb.engine_space import LEDGER_FILE
 from timetier.cluster.support.task_runner import TaskRunner

@@ -88,7 +88,7 @@ def test_a_retry_is_found_after_its_timeline_has_left_the_memory() -> None:
 
 def evict(group: ReplicaGroup, timelines: list[bytes]) -> None:
     """Have all replicas learn what is chosen, save it, and drop timelines from memory."""
-    group.run(0.05)
+    group.run(0.06)
     for number, member in enumerate(group.members):
         replica = group.replica(number)
         for timeline in filter(None, map(replica.core.peek, timelines)):
@@ -170,7 +170,7 @@ def test_entries_after_the_meta_row_are_found_after_a_crash(lag: int, keeps_cach
     evict(group, [ALICE])
     for second in range(2, 2 + lag):
         put(group, second)
-    group.run(0.05)
+    group.run(0.06)
     restart(group, keeps_cache=keeps_cache)
     assert [meta_row_of(group, number).chosen for number in ALL] == [1] * 3
     for number in ALL:

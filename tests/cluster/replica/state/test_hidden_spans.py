@@ -77,7 +77,7 @@ class Writer:
         self.group = group
         self.number = 0
 
-    def write(self, kind: int, timestamps: list[int], wait_s: float = 0.02) -> None:
+    def write(self, kind: int, timestamps: list[int], wait_s: float = 0.1) -> None:
         self.number += 1
         items = [(at, b"", b"" if kind != PUT else b"%d" % self.number) for at in timestamps]
         request_id = self.number.to_bytes(16, "big")
