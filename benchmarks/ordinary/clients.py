@@ -1,12 +1,15 @@
-"""The calls of a chat, in TimeTier and in SQL, and the servers that they need. All connections are Unix sockets."""
+"""The calls of a chat, in TimeTier and in SQL, and the servers that they need. All but `tls` use Unix sockets."""
 
 from __future__ import annotations
 
 import contextlib
+import os
+import pickle
 import sqlite3
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -16,6 +19,7 @@ from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.config.model import Config
 
 from ..harness.nodes import NodeProcesses, open_store
+from . import over_tls
 
 PAGE_ITEMS = 20
 _CACHE_MB = 2  # small and full, as the cache is after some weeks
@@ -54,33 +58,35 @@ class System(NamedTuple):
     server_pids: Callable[[], list[int]] = list
 
 
-class _TimeTier:
+class TimeTier:
+    """A `Client` with a `store` and a `table`, for the calls that are measured without SQL beside them."""
+
     def __init__(self, store: timetier.Store) -> None:
-        self._store = store
-        self._table: timetier.Table[Any] = store.table("chat", values="json")
+        self.store = store
+        self.table: timetier.Table[Any] = store.table("chat", values="json")
 
     def load(self, rows: list[tuple[str, int, Message]]) -> None:
-        self._table.put_many(rows)
+        self.table.put_many(rows)
 
     def finish_loading(self) -> None:
         """Do nothing: there are no statistics to gather."""
 
     def append(self, room: str, message: Message) -> int:
-        return self._table.append(room, message).timestamp
+        return self.table.append(room, message).timestamp
 
     def get(self, room: str, timestamp: int) -> Message:
-        item = self._table.get(room, timestamp)
+        item = self.table.get(room, timestamp)
         return {} if item is None else item.value
 
     def page(self, room: str, before: Any = None) -> tuple[Sequence[Row], Any]:
-        page = self._table.timeline(room, limit=PAGE_ITEMS, before=before)
+        page = self.table.timeline(room, limit=PAGE_ITEMS, before=before)
         return page.items, page.next
 
     def iterate(self, room: str) -> Iterator[Row]:
-        return self._table.iterate(room)
+        return self.table.iterate(room)
 
     def close(self) -> None:
-        self._store.close()
+        self.store.close()
 
 
 class _Sql:
@@ -133,24 +139,59 @@ def _text_of(message: Message) -> str:
     return msgspec.json.encode(message).decode()
 
 
-def _cluster(folder: Path, stack: contextlib.ExitStack) -> System:
+def _cluster(
+    connect: Callable[[Path], timetier.Store], folder: Path, stack: contextlib.ExitStack, prefix: Sequence[str] = ()
+) -> System:
     """Three replicas and a cache node, without Ray."""
-    config = Config.model_validate({"data_dir": folder, **_SETTINGS})
-    nodes = stack.enter_context(NodeProcesses(folder, config, tiers=["storage", "cache"]))
+    nodes = stack.enter_context(NodeProcesses(folder, _config(folder), tiers=["storage", "cache"], prefix=prefix))
+    return System(lambda: TimeTier(connect(folder)), lambda: list(nodes.pids.values()))
 
-    async def open_async() -> AsyncStore:
-        return open_store(folder, config)
 
-    return System(lambda: _TimeTier(timetier.Store.open(open_async)), lambda: list(nodes.pids.values()))
+def _config(folder: Path) -> Config:
+    return Config.model_validate({"data_dir": folder, **_SETTINGS})
+
+
+def _connect(folder: Path, open_async: Callable[[Path, Config], AsyncStore] = open_store) -> timetier.Store:
+    async def connect() -> AsyncStore:
+        store: Any = open_async(folder, _config(folder))
+        store.place = partial(_connect_shared, folder)  # what `timetier.connect()` provides for pickles
+        return store
+
+    return timetier.Store.open(connect)
+
+
+def _connect_shared(folder: Path) -> timetier.Store:
+    return timetier.Store.sharing(_connect(folder))
+
+
+def _unpickle(folder: Path) -> timetier.Store:
+    with _connect(folder) as store:
+        unpickled: timetier.Store = pickle.loads(pickle.dumps(store))
+    return unpickled
+
+
+def _tls(folder: Path, stack: contextlib.ExitStack) -> System:
+    over_tls.make_certificate(folder)
+    return _cluster(partial(_connect, open_async=over_tls.open_store), folder, stack, over_tls.PREFIX)
 
 
 def _local(folder: Path, stack: contextlib.ExitStack) -> System:
     """`timetier.local()`. Its nodes run in a helper process, which leaves a claim; in release 0.6, in a caller."""
     data = folder / "data"
     return System(
-        lambda: _TimeTier(timetier.local(data, config=_SETTINGS)),
+        lambda: TimeTier(timetier.local(data, config=_SETTINGS)),
         lambda: [msgspec.json.decode(claim.read_bytes())["pid"] for claim in data.glob("*.claim")],
     )
+
+
+def _forked(folder: Path, stack: contextlib.ExitStack) -> System:
+    """A local store whose callers have inherited it. This function returns in a child."""
+    local = _local(folder, stack)
+    client = local.connect()
+    if child := os.fork():
+        with contextlib.closing(client):
+            raise SystemExit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+    return local._replace(connect=lambda: client)
 
 
 def _sqlite(folder: Path, stack: contextlib.ExitStack) -> System:
@@ -195,5 +236,13 @@ def start_postgres(folder: Path, stack: contextlib.ExitStack) -> tuple[str, Call
     return address, lambda: [pid for server in servers for pid in server.parts({})["servers"]]
 
 
-STARTS = {"cluster": _cluster, "local": _local, "postgres": _postgres, "sqlite": _sqlite}
+STARTS: dict[str, Callable[[Path, contextlib.ExitStack], System]] = {
+    "cluster": partial(_cluster, _connect),
+    "local": _local,
+    "tls": _tls,
+    "forked": _forked,
+    "unpickled": partial(_cluster, _unpickle),
+    "postgres": _postgres,
+    "sqlite": _sqlite,
+}
 """By kind of system, what starts it in a folder. The stack stops it."""

@@ -1,10 +1,13 @@
 """Measures what an ordinary program gets: blocking callers, one call at a time, JSON values, scrolling back.
 
-    python -m benchmarks.ordinary [--group NAME]... [--earlier CHECKOUT] [--json] [--quick]
+    python -m benchmarks.ordinary [--group NAME]... [--earlier CHECKOUT] [--no-sql] [--json] [--quick]
 
 `cluster` has three replicas and a cache node, without Ray, beside PostgreSQL with two synchronous standbys. `local` has
-`timetier.local()` beside SQLite. The systems of a group take turns in short rounds of the same calls, and a ratio is
-the median of those within a round. The chat has eight processes; each other workload has one caller.
+`timetier.local()` beside SQLite. Three groups run only if named: the cluster over `tls` (needs `openssl`), its store
+`unpickled`, and the local store in a `forked` child.
+
+The systems of a group take turns in short rounds of the same calls, and a ratio is the median of those within a round.
+The chat has eight processes. Two workloads have 64 callers in one process, for comparison; all others have one.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ from ..systems.servers import Postgres
 from .workloads import WORKLOADS
 
 _PEERS = {"cluster": "postgres", "local": "sqlite"}
+_GROUPS = (*_PEERS, "tls", "unpickled", "forked")
 _NOW, _EARLIER = "timetier", "earlier"
 
 Round = dict[str, Any]
@@ -70,24 +74,24 @@ def _summary(rounds: list[Round], ours: list[Round]) -> dict[str, float]:
     }
 
 
-def _measure(group: str, workloads: tuple[str, ...], rounds: int, earlier: Path | None) -> Report:
+def _measure(group: str, workloads: tuple[str, ...], rounds: int, earlier: Path | None, sql: bool) -> Report:
     """Return the figures by workload and system."""
-    peer = _PEERS[group]
+    peer = _PEERS.get(group) if sql else None
     missing = Postgres().why_missing({"psycopg": "psycopg[binary]"}) if peer == "postgres" else None
     report: Report = {}
     with contextlib.ExitStack() as stack:
         sides = {_NOW: stack.enter_context(_side(group, 1 + rounds))}
         if earlier is not None:
             sides[_EARLIER] = stack.enter_context(_side(group, 1 + rounds, earlier))
-        if missing is None:
-            sides[peer] = stack.enter_context(_side(peer, 1 + rounds))
-        else:
+        if missing is not None:
             progress(f"without PostgreSQL: {missing}")
+        elif peer is not None:
+            sides[peer] = stack.enter_context(_side(peer, 1 + rounds))
         for workload in workloads:
             progress(f"{group}: {workload}")
-            found: dict[str, list[Round]] = {name: [] for name in sides}
+            found: dict[str, list[Round]] = {name: [] for name in sides if name != peer or WORKLOADS[workload].has_sql}
             for number in range(1 + rounds):
-                for name in list(sides)[:: 1 if number % 2 else -1]:
+                for name in list(found)[:: 1 if number % 2 else -1]:
                     found[name].append(_ask(sides[name], workload, number))
             # The first round only warms up.
             report[workload] = {name: _summary(done[1:], found[_NOW][1:]) for name, done in found.items()}
@@ -111,18 +115,25 @@ def text(report: Report) -> str:
 
 @click.command(help=__doc__)
 @click.option("--quick", is_flag=True, help="A smoke test with one round; the figures mean nothing.")
-@click.option("--group", "groups", type=click.Choice(_PEERS), multiple=True, default=list(_PEERS), help="Repeat it.")
+@click.option("--group", "groups", type=click.Choice(_GROUPS), multiple=True, default=list(_PEERS), help="Repeat it.")
 @click.option(
     "--workload", "workloads", type=click.Choice(WORKLOADS), multiple=True, default=list(WORKLOADS), help="Repeat it."
 )
 @click.option("--rounds", type=click.IntRange(1), default=11, show_default=True)
+@click.option("--sql/--no-sql", default=True, help="Whether PostgreSQL and SQLite run beside it.")
 @earlier_option
 @output_options()
 def main(
-    output: Output, quick: bool, groups: tuple[str, ...], workloads: tuple[str, ...], rounds: int, earlier: Path | None
+    output: Output,
+    quick: bool,
+    groups: tuple[str, ...],
+    workloads: tuple[str, ...],
+    rounds: int,
+    sql: bool,
+    earlier: Path | None,
 ) -> None:
     def measure() -> Report:
-        found = {group: _measure(group, workloads, 1 if quick else rounds, earlier) for group in groups}
+        found = {group: _measure(group, workloads, 1 if quick else rounds, earlier, sql) for group in groups}
         return {"groups": found, "machine": describe_machine(Path.cwd())}
 
     output.run("ordinary", measure, text)

@@ -28,7 +28,7 @@ _SETTLE_S = 0.005  # for the last notices to other replicas
 
 def _run_round(client: Client, workload: str, round_number: int, caller: int) -> list[float]:
     """Return the seconds of each request. Callers begin at different places, so that they don't write in step."""
-    run, requests = WORKLOADS[workload]
+    run, requests, _ = WORKLOADS[workload]
     random, seconds = Random(f"{round_number} {caller}"), []
     for number in range(caller, caller + requests):
         began = time.perf_counter()

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from random import Random
-from typing import NamedTuple
+from typing import Any, NamedTuple, cast
 
-from .clients import PAGE_ITEMS, Client, Message
+import timetier
+
+from .clients import PAGE_ITEMS, Client, Message, TimeTier
 
 CHAT = "chat"  # the workload that all callers run together
 _ROOMS = 20  # of each kind that is in use
@@ -15,7 +19,11 @@ _IDLE_ROOMS = 50  # they fill the cache
 _ITEMS = 150
 _LONG_ITEMS = 10_000
 _PAGES_BACK = 5
+_CROWD = 64
+_CROWD_PAGES = 9  # that each of them reads, beside one append
 _START_US = 1_790_000_000_000_000
+
+_threads = ThreadPoolExecutor(_CROWD)  # they start at their first use
 
 
 class Request(NamedTuple):
@@ -29,12 +37,17 @@ class Request(NamedTuple):
     def room(self, kind: str) -> str:
         return f"{kind}-{self.random.randrange(_ROOMS)}"
 
+    @property
+    def table(self) -> timetier.Table[Any]:
+        return cast(TimeTier, self.client).table
+
 
 class Workload(NamedTuple):
-    """What a request does, and how many a caller makes in a round."""
+    """What a request does, and how many a caller makes in a round. `has_sql`: it runs on the other systems too."""
 
     run: Callable[[Request], None]
     requests: int
+    has_sql: bool = True
 
 
 def _message(number: int) -> Message:
@@ -94,6 +107,56 @@ def _chat(request: Request) -> None:
         _expect(len(rows), PAGE_ITEMS)
 
 
+def _keyed_append(request: Request) -> None:
+    key = f"{request.round_number}/{request.number}"
+    request.table.append(request.room("log"), _message(request.number), idempotency_key=key)
+
+
+def _put_and_pop(request: Request) -> None:
+    room = request.room("log")
+    request.table.put(room, _START_US, _message(request.number), if_absent=True)
+    _expect(request.table.pop(room, _START_US) is None, False)
+
+
+def _count(request: Request) -> None:
+    _expect(request.table.count(request.room("still")), _ITEMS)
+
+
+def _feed(request: Request) -> None:
+    _expect(len(request.table.feed([request.room("still") for _ in range(10)]).items), PAGE_ITEMS)
+
+
+def _get_many(request: Request) -> None:
+    keys = [(request.room("still"), _START_US + _ITEMS - 1) for _ in range(10)]
+    _expect(None in request.table.get_many(keys), False)
+
+
+def _tasks(request: Request) -> None:
+    """Many tasks on one store each append a message, and read pages."""
+    table = request.table.asynchronous
+
+    async def work() -> None:
+        await table.append(request.room("log"), _message(request.number))
+        for _ in range(_CROWD_PAGES):
+            _expect(len((await table.timeline(request.room("still"))).items), PAGE_ITEMS)
+
+    async def crowd() -> None:
+        await asyncio.gather(*[work() for _ in range(_CROWD)])
+
+    request.table.store.run(crowd())
+
+
+def _many_threads(request: Request) -> None:
+    """Threads do the same."""
+
+    def work(_: int) -> None:
+        _append(request)
+        for _ in range(_CROWD_PAGES):
+            _newest_page(request)
+
+    list(_threads.map(work, range(_CROWD)))
+
+
 WORKLOADS = {
     "append": Workload(_append, 40),
     "get": Workload(_get, 100),
@@ -102,6 +165,13 @@ WORKLOADS = {
     "scroll": Workload(_scroll, 6),
     "iterate": Workload(_iterate, 1),
     CHAT: Workload(_chat, 20),
+    "keyed-append": Workload(_keyed_append, 40, has_sql=False),
+    "put+pop": Workload(_put_and_pop, 15, has_sql=False),
+    "count": Workload(_count, 100, has_sql=False),
+    "feed": Workload(_feed, 60, has_sql=False),
+    "get-many": Workload(_get_many, 60, has_sql=False),
+    f"{_CROWD}-tasks": Workload(_tasks, 1, has_sql=False),
+    f"{_CROWD}-threads": Workload(_many_threads, 1, has_sql=False),
 }
 
 

@@ -13,9 +13,16 @@ from support.benchmark_run import quick_report
 @pytest.mark.soak
 def test_each_workload_of_a_blocking_program_is_measured() -> None:
     groups = quick_report("ordinary")["groups"]
-    assert set(groups["cluster"]) == set(groups["local"]) and len(groups["local"]) == 7
+    assert set(groups["cluster"]) == set(groups["local"]) and len(groups["local"]) == 14
     assert all(systems["timetier"]["cpu_us"] > 0 for systems in groups["cluster"].values())
-    assert all(systems["sqlite"]["our_cpu"] > 0 for systems in groups["local"].values())
+    assert sum(systems["sqlite"]["our_cpu"] > 0 for systems in groups["local"].values() if "sqlite" in systems) == 7
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("group", ["tls", "unpickled", "forked"])
+def test_a_blocking_program_is_measured_with_other_kinds_of_store(group: str) -> None:
+    workloads = quick_report("ordinary", "--group", group, "--workload", "chat")["groups"][group]
+    assert workloads["chat"]["timetier"]["cpu_us"] > 0
 
 
 @pytest.mark.soak
