@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Collection
+from operator import attrgetter
 
 from ..carriers.base import Reply
 from ..errors import TimeTierError, Unavailable
@@ -28,6 +29,8 @@ _log = logging.getLogger(__name__)
 _FILL_BATCHES = 4
 _MAX_BATCHES = 16
 _MAX_JOBS = 128
+
+_timeline_of = attrgetter("timeline")
 
 
 class ReadScheduler:
@@ -187,6 +190,7 @@ class ReadScheduler:
         if fast:
             self._fast.put(fast)
         if fill:
+            fill.sort(key=_timeline_of)  # reads of one timeline then share a fetch, and those of a bucket its blocks
             self._fill.put(fill)
 
     # ------------------------------------------------------------ batches and jobs

@@ -7,11 +7,12 @@ if the cache has room for the bucket, maintenance then reads it.
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import NamedTuple, Protocol
 
 from ...blocks.link import HOLD_PREFIX, HORIZON_PREFIX, RECORDS_AT, Link, decode_horizon, decode_link, encode_link
@@ -42,6 +43,8 @@ ANSWER_LINK_BYTES = 4 << 20  # all links of a large bucket would not fit into a 
 NO_ENTRY = 0  # of a task for a system timeline that only reads its links, and writes their directories
 _MOST_DUE = 256  # tasks, beyond which none of these is added: maintenance may be stopped
 _BUCKET_BYTES = 1_000  # in memory, without its links
+
+_window_end = attrgetter("window_end")
 
 
 class _Row(NamedTuple):
@@ -107,9 +110,8 @@ class TableLinks:
         return self.needed.of(owner_hash_of(timeline)) if self.links else 0
 
     def overlapping(self, low_timestamp: int, high_timestamp: int, *, oldest_first: bool = False) -> list[Link]:
-        first = end = bisect_left(self.starts, high_timestamp + 1)
-        while first and self.links[first - 1].window_end > low_timestamp:
-            first -= 1
+        end = bisect_right(self.starts, high_timestamp)
+        first = bisect_right(self.links, low_timestamp, hi=end, key=_window_end)
         return self.links[first:end] if oldest_first else self.links[first:end][::-1]
 
     def may_reach(self, timestamp: int) -> bool:
