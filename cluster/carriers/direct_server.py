@@ -69,7 +69,8 @@ class DirectServer:
     `handler`: the node's request handler; `begin`: its fast path. `secret`: shared by all members, at least 16 bytes.
     `name`: the node's name; a peer that looks for another node is rejected ("" accepts any). `unix_path`: an existing
     socket there is replaced.
-    `max_connections`: of authenticated clients; the cluster's own processes have `RESERVED_PLACES` more.
+    `max_connections`: of authenticated clients; the cluster's own processes have `RESERVED_PLACES` more. A client's
+    spare connection takes a place too, until another client needs that.
     `max_in_flight`: concurrent requests of one connection;
     further ones stay unread. `max_handlers`: concurrent requests of all connections together; further ones are
     rejected with `Unavailable`. `max_reply_bytes`: total size of unread replies; above it a peer with more than
@@ -124,6 +125,7 @@ class DirectServer:
         self.strangers: dict[ServerConnection, None] = {}  # oldest first
         self.members: set[ServerConnection] = set()
         self.clients: set[ServerConnection] = set()  # the members without a reserved place
+        self.spares: dict[ServerConnection, None] = {}  # the clients that can do without their place, oldest first
         self.sending: set[ServerConnection] = set()  # members that may have more unread than a few small replies
         self.tls_buffer = None if tls is None else memoryview(bytearray(_TLS_BUFFER_BYTES))
         self.tasks: set[asyncio.Task[None]] = set()
@@ -308,8 +310,13 @@ class ServerConnection(FrameConnection):
         if not self.is_accepted():
             raise FrameError("refused_handshakes", "its secret was replaced during the handshake")
         is_client, limit = not self._challenge.is_reserved, server.max_connections
-        if (is_client and len(server.clients) >= limit) or len(server.members) >= limit + RESERVED_PLACES:
+        if not self._challenge.is_spare and server.spares and self._lacks_place():
+            next(iter(server.spares))._give_way()
+        if self._lacks_place():
             self.transport.write(FULL)
+            if self._challenge.is_spare:  # nobody is locked out, so it is no cause for an alarm
+                self._give_way()
+                return
             raise FrameError("refused_clients", f"the limit of {limit} clients is reached (network.max_connections)")
         if server.at_work >= server.max_handlers:
             raise FrameError("refused_handshakes", "too many handlers of closed connections are still running")
@@ -318,6 +325,23 @@ class ServerConnection(FrameConnection):
         server.members.add(self)
         if is_client:
             server.clients.add(self)
+        if self._challenge.is_spare:
+            server.spares[self] = None
+
+    def _lacks_place(self) -> bool:
+        server, limit = self._server, self._server.max_connections
+        is_client = not self._challenge.is_reserved
+        return (is_client and len(server.clients) >= limit) or len(server.members) >= limit + RESERVED_PLACES
+
+    def _give_way(self) -> None:
+        self.close("its place is needed")
+        self._leave_place()
+
+    def _leave_place(self) -> None:
+        self._server.strangers.pop(self, None)
+        self._server.spares.pop(self, None)
+        self._server.members.discard(self)
+        self._server.clients.discard(self)
 
     def drop(self, counter: str, reason: str) -> None:
         super().drop(counter, reason)
@@ -326,9 +350,7 @@ class ServerConnection(FrameConnection):
     def lost(self, reason: str) -> None:
         self._deadline.cancel()
         self._unread.cancel()
-        self._server.strangers.pop(self, None)
-        self._server.members.discard(self)
-        self._server.clients.discard(self)
+        self._leave_place()
         self._server.sending.discard(self)
         self._count_open()
 

@@ -11,7 +11,8 @@ handshake authenticates peers; protection against an attacker who modifies traff
 
 A side offers compression by ending its nonce with `COMPRESSION_OFFER`, and it is used if both do. So the proofs cover
 the offers, and a peer that knows no compression sees nothing new. Likewise a client asks for a reserved place by
-beginning its nonce with `RESERVED`. A server that has no place sends `FULL` instead of its proof.
+beginning its nonce with `RESERVED`, and says by `SPARE` that it has another connection and can do without this one. A
+server that has no place sends `FULL` instead of its proof.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ NONCE_BYTES = 32
 MIN_SECRET_BYTES = 16
 COMPRESSION_OFFER = b"TT/lz4/1"
 RESERVED = b"TT/own/1"
+SPARE = b"TT/2nd/1"
 FULL = b"TT/full/1".ljust(32, b"\0")
 
 _PREFIX = MAGIC + bytes([VERSION])
@@ -46,10 +48,10 @@ def check_secret(secret: bytes) -> bytes:
     return secret
 
 
-def new_nonce(*, offers_compression: bool, is_reserved: bool = False) -> bytes:
+def new_nonce(*, offers_compression: bool, is_reserved: bool = False, is_spare: bool = False) -> bytes:
     """Return a nonce for one connection."""
     offer = COMPRESSION_OFFER if offers_compression else b""
-    mark = RESERVED if is_reserved else b""
+    mark = SPARE if is_spare else RESERVED if is_reserved else b""
     return mark + os.urandom(NONCE_BYTES - len(mark) - len(offer)) + offer
 
 
@@ -64,6 +66,7 @@ class ServerHandshake:
         self.done = False
         self.compresses = False
         self.is_reserved = False
+        self.is_spare = False
         self.greeting = _PREFIX + nonce
         self.secret = secret
         self._accepted = (secret, *others)
@@ -91,6 +94,7 @@ class ServerHandshake:
         self.done = True
         self.compresses = _both_offer(self._nonce, client_nonce)
         self.is_reserved = client_nonce.startswith(RESERVED)
+        self.is_spare = client_nonce.startswith(SPARE)
         return _proof(self.secret, b"server", target, self._nonce, client_nonce)
 
 

@@ -21,6 +21,7 @@ from operator import itemgetter
 from ..errors import Corrupt, InvalidRequest, Rejected, TimeTierError, Unavailable
 from ..keys import MAX_BATCH_ITEMS, MAX_TIMESTAMP, item_key, split_item_key, timestamp_floor
 from ..messages import APPEND, DELETE, ERASE, WIPE, WITH_IDS, SpanPart
+from ..support.callers import Callers
 from ..timelines.chunks import chunks_at
 from ..timelines.deleted_spans import span_of
 from ..transport.batch import describe_timeline
@@ -43,18 +44,22 @@ _WAITED_S = 0.5
 _INSTANT_BYTES = 8
 
 
-async def check_bare_deletions(read: ReadSpan, count: ReadParts, requests: Sequence[WriteRequest]) -> Errors:
+async def check_bare_deletions(
+    read: ReadSpan, count: ReadParts, requests: Sequence[WriteRequest], now: Callable[[], float], callers: Callers
+) -> Errors:
     """Return the errors of the requests that are refused, or could not be checked. These must not be applied."""
     asked = [(index, one) for index, request in enumerate(requests) for one in _doubtful_keys(request)]
     has_waited = False
     if len(asked) >= _FEW_KEYS:
-        asked, has_waited = await _near_ids(count, requests, asked)
-    refused, unread = await _read_all(read, requests, asked, has_waited)
+        asked, has_waited = await _near_ids(count, requests, asked, now)
+    if len(asked) > 1:  # their reads run in tasks
+        await callers.to_loop()
+    refused, unread = await _read_all(read, requests, asked, has_waited, now)
     return unread | {index: refusal_of_request(errors) for index, errors in refused.items()}
 
 
 async def _near_ids(
-    count: ReadParts, requests: Sequence[WriteRequest], asked: list[_Asked]
+    count: ReadParts, requests: Sequence[WriteRequest], asked: list[_Asked], now: Callable[[], float]
 ) -> tuple[list[_Asked], bool]:
     """Return the keys whose instant may have items with an id, and whether a count has waited in vain.
 
@@ -63,7 +68,7 @@ async def _near_ids(
     groups = [list(keys) for _, keys in groupby(asked, itemgetter(0))]
     left = deque(part for keys in groups for part in ([keys] if len(keys) >= _FEW_KEYS else _one_by_one(keys)))
     near: list[_Asked] = []
-    now, has_waited = asyncio.get_running_loop().time, False
+    has_waited = False
     while left and not has_waited:
         groups, began = [left.popleft() for _ in range(min(len(left), _COUNTS_AT_ONCE))], now()
         parts = await count([_count_of(requests[keys[0][0]].timeline, keys) for keys in groups])
@@ -94,15 +99,14 @@ def _end_of_instant(key: bytes) -> bytes:
 
 
 async def _read_all(
-    read: ReadSpan, requests: Sequence[WriteRequest], asked: list[_Asked], has_waited: bool
+    read: ReadSpan, requests: Sequence[WriteRequest], asked: list[_Asked], has_waited: bool, now: Callable[[], float]
 ) -> tuple[dict[int, list[Rejected]], Errors]:
     """Return by request the refusals of its deletions, and the errors of the requests that can't be read."""
     refused: dict[int, list[Rejected]] = {}
     unread: Errors = {}
-    now = asyncio.get_running_loop().time
     for start in range(0, len(asked), _READS_AT_ONCE):
         part, began = [one for one in asked[start : start + _READS_AT_ONCE] if one[0] not in unread], now()
-        found = await asyncio.gather(*[_has_ids(read, requests[at], key) for at, key in part], return_exceptions=True)
+        found = await _outcomes([_has_ids(read, requests[at], key) for at, key in part])
         failure = None
         for (index, key), has_ids in zip(part, found, strict=True):
             if isinstance(has_ids, Unavailable | Corrupt):
@@ -117,6 +121,16 @@ async def _read_all(
                 return refused, {index: failure for index, _ in asked[start + _READS_AT_ONCE :]} | unread
             has_waited = True
     return refused, unread
+
+
+async def _outcomes(reads: list[Awaitable[bool]]) -> Sequence[bool | BaseException]:
+    """Return the result or the error of each read. A single one needs no task, and so no event loop."""
+    if len(reads) > 1:
+        return await asyncio.gather(*reads, return_exceptions=True)
+    try:
+        return [await read for read in reads]
+    except TimeTierError as error:
+        return [error]
 
 
 def _doubtful_keys(request: WriteRequest) -> Iterator[bytes]:

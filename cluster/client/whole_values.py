@@ -19,6 +19,7 @@ from ..large.reading import read_value, read_values, require_changed
 from ..large.upload import Upload, large_in, timestamp_for_parts, write_large
 from ..scripting.effects import Script
 from ..scripting.view import View
+from ..support.callers import Callers
 from ..timelines.chunks import is_in_chunks, is_reference
 from ..timelines.heads import head_of, length_of
 from ..timelines.packed_items import Item
@@ -75,13 +76,14 @@ def are_small(requests: Sequence[WriteRequest]) -> bool:
 
 
 class WholeValues:
-    """The large values of one store. `run`: runs a script on its carrier.
+    """The large values of one store. `run`: runs a script on its carrier. `callers`: they move to the loop here.
 
     A method that joins a page returns None if even its first item has changed since: the caller reads it again. That
     takes a run of the collector between the two reads, so writers alone can't keep a reader from its result.
     """
 
-    def __init__(self, view: View, run: Callable[[Script[Any]], Awaitable[Any]]) -> None:
+    def __init__(self, view: View, run: Callable[[Script[Any]], Awaitable[Any]], callers: Callers) -> None:
+        self._to_loop = callers.to_loop
         self._view = view
         self._run = run
         self._uploads = asyncio.Semaphore(_UPLOADS_AT_ONCE)
@@ -92,6 +94,7 @@ class WholeValues:
 
     async def write_one(self, request: WriteRequest) -> int:
         """Apply a request with large values, and return its version. Raises its error."""
+        await self._to_loop()
         if any(map(is_reference, request.values)):
             raise InvalidRequest(
                 "this value is reserved: earlier releases stored it in the place of a large one. Write the whole "
@@ -130,6 +133,7 @@ class WholeValues:
         self, requests: Sequence[WriteRequest], write_small: Callable[[Sequence[WriteRequest]], Awaitable[Outcomes]]
     ) -> Outcomes:
         """Apply requests that are not all small. `write_small`: sends some that need no upload."""
+        await self._to_loop()
         each = list(requests)
         pieces: list[list[int]] = []
         large, room = [], 0
@@ -164,6 +168,7 @@ class WholeValues:
         The result ends after `PAGE_BYTES`, or before an item whose parts were collected. It is empty if some were
         stored in chunks, which are converted now. Raises the error of a read.
         """
+        await self._to_loop()
         if in_chunks := [(timeline, item) for timeline, item in rows if is_in_chunks(item.id, item.value)]:
             await self._convert(in_chunks)
             return []
@@ -245,6 +250,7 @@ class WholeValues:
                 results.items[index], results.versions[index] = again.items[0], again.versions[0]
                 more[index] = again.more[0]
 
+        await self._to_loop()
         await _join_each(results, join_one)
 
     async def join_items(
@@ -260,6 +266,7 @@ class WholeValues:
                 again = await read(queries[index : index + 1])
                 results.items[index], results.versions[index] = again.items[0], again.versions[0]
 
+        await self._to_loop()
         await _join_each(results, join_one)
 
 

@@ -121,6 +121,8 @@ for _name, _method in inspect.getmembers(AsyncTable, inspect.iscoroutinefunction
 class ResolvedStore(Resolver):
     """A resolver that passes for the `AsyncStore` that is current. Its connections live on the loop that made it."""
 
+    has_short_calls = True
+
     def __init__(self) -> None:
         self._own_loop = asyncio.get_running_loop()
         self._closing: set[asyncio.Task[None]] = set()

@@ -11,7 +11,7 @@ milliseconds. Routing is local: no request ever has to ask the Router.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import cached_property, lru_cache
+from functools import lru_cache
 from itertools import accumulate, chain, repeat
 
 import xxhash
@@ -87,6 +87,7 @@ class Routing:
             for group in range(topology.storage_groups)
         ]
         self._all_cache_names = list(chain.from_iterable(self._cache_names))
+        self._handovers: dict[int, tuple[int, ...]] | None = None
 
     # ------------------------------------------------------------ buckets and groups
 
@@ -131,13 +132,18 @@ class Routing:
         """Return the storage group of each bucket from `first` up to `end` (exclusive): read-only."""
         return self._storage_owners[first:end]
 
-    @cached_property
+    @property
     def handovers(self) -> dict[int, tuple[int, ...]]:
         """The buckets that may be between two groups, each with the groups that it then needs, its owner first.
 
         Those of the batch may be sealed already, which no topology says, and need group 0 for the placement log. Those
         of the batch before may still have to be copied.
         """
+        if self._handovers is None:  # `cached_property` holds a lock in Python 3.11, also while a signal handler runs
+            self._handovers = self._find_handovers()
+        return self._handovers
+
+    def _find_handovers(self) -> dict[int, tuple[int, ...]]:
         if (growth := self.topology.growth) is None or not growth.is_under_way:
             return {}
         moving, span = moving_buckets(self.static_map, growth.low, growth.high), growth.span

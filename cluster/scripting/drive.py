@@ -8,7 +8,7 @@ import math
 import threading
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
@@ -30,6 +30,13 @@ waits for the current one and for its own."""
 
 _LATE = 8.0  # times `silence_s`: a ping's answer is still reported up to then
 _Result = Message | CallFailed | Exception | None
+
+
+class Begun(NamedTuple):
+    """The `effect` that a script has yielded elsewhere, and how long its calls have `waited_s` there."""
+
+    effect: list[Call] | Sleep
+    waited_s: float = 0.0
 
 
 class ScriptRun(msgspec.Struct, Generic[T], eq=False):
@@ -63,6 +70,15 @@ class ScriptRun(msgspec.Struct, Generic[T], eq=False):
         """Run the script until it waits."""
         self._resume(None, None)
 
+    def take_over(self, begun: Begun) -> None:
+        """Go on with a script that waits already."""
+        if isinstance(begun.effect, Sleep):
+            self._sleep(begun.effect)
+            return
+        self._call(begun.effect, begun.waited_s)
+        if not self._left:
+            self._resume(*self._gathered())
+
     def result(self) -> T:
         """Return the script's result, or raise its error."""
         if self.error is not None:
@@ -93,18 +109,21 @@ class ScriptRun(msgspec.Struct, Generic[T], eq=False):
                 self._end(None, raised)
                 return
             if isinstance(effect, Sleep):
-                self._timer = asyncio.get_running_loop().call_later(effect.seconds, self._slept)
+                self._sleep(effect)
                 return
             self._call(effect)
             if self._left:
                 return
             result, error = self._gathered()
 
+    def _sleep(self, effect: Sleep) -> None:
+        self._timer = asyncio.get_running_loop().call_later(effect.seconds, self._slept)
+
     def _slept(self) -> None:
         self._timer = None  # breaks a reference cycle
         self._resume(asyncio.get_running_loop().time(), None)
 
-    def _call(self, calls: list[Call]) -> None:
+    def _call(self, calls: list[Call], waited_s: float = 0.0) -> None:
         """Send calls in parallel."""
         results: list[_Result] = [None] * len(calls)
         self._results = results
@@ -123,9 +142,9 @@ class ScriptRun(msgspec.Struct, Generic[T], eq=False):
         self._left -= 1
         if self._left and quiet_s < math.inf:
             loop = asyncio.get_running_loop()
-            self._began = loop.time()
+            self._began = loop.time() - waited_s
             if self._shared is None:
-                self._ping_timers.append(loop.call_later(quiet_s, self.wake))
+                self._ping_timers.append(loop.call_later(quiet_s - waited_s, self.wake))
             else:
                 self._shared.set(self, self._began + quiet_s)
 
@@ -257,11 +276,15 @@ def run_from_thread(
 
 
 async def drive(
-    script: Script[T], carrier: Carrier, heard: OnPingReply | None = None, timer: SharedTimer | None = None
+    script: Script[T],
+    carrier: Carrier,
+    heard: OnPingReply | None = None,
+    timer: SharedTimer | None = None,
+    begun: Begun | None = None,
 ) -> T:
     """Run a script whose calls go over `carrier` and return its result. Cancelling the driver closes the script.
 
-    `heard`: see `OnPingReply`. `timer`: makes a short script cheaper.
+    `heard`: see `OnPingReply`. `timer`: makes a short script cheaper. `begun`: see `Begun`.
     """
     future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -270,7 +293,10 @@ async def drive(
             future.set_result(None)
 
     running = ScriptRun(script, carrier, done, heard, timer)
-    running.start()
+    if begun is None:
+        running.start()
+    else:
+        running.take_over(begun)
     try:
         if not running.is_over:
             await future

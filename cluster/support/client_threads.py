@@ -3,7 +3,8 @@
 A child inherits every lock as it is, but no thread that would release it. A client's threads take locks that it can't
 reset: those of OpenSSL, of name resolution, of a module that is being imported, and in a fork from C even the GIL. So a
 fork first waits until each event loop has paused between two callbacks, and each other thread is gone. Gone means for
-the system: a thread that Python has joined still runs OpenSSL's destructors, under a global lock.
+the system: a thread that Python has joined still runs OpenSSL's destructors, under a global lock. The
+application's own threads use OpenSSL for us only through `unless_forking`.
 """
 
 from __future__ import annotations
@@ -82,6 +83,7 @@ def _new_pause() -> _Pause:
 
 _pauses = PerProcess(dict[int, _Pause])  # by the thread that forks
 _threads: PerProcess[set[ClientThread]] = PerProcess(set)
+_guests = PerProcess(dict[object, int])  # the threads that are in `unless_forking`
 
 
 class ClientThread(threading.Thread):
@@ -154,6 +156,18 @@ class ClientExecutor(ThreadPoolExecutor):
         return future
 
 
+def unless_forking(work: Callable[..., T], *arguments: Any) -> T | None:
+    """Do some short work in a thread of the application, and have forks wait for it. None: one has begun already."""
+    guests, this = _guests(), object()
+    try:
+        guests[this] = threading.get_ident()  # a fork adds its pause and then reads this
+        if (pauses := _pauses()) and [pause for pause in list(pauses.values()) if pause.ends_s > monotonic()]:
+            return None
+        return work(*arguments)
+    finally:
+        guests.pop(this, None)
+
+
 def _blocked_signals() -> set[signal.Signals]:
     if IS_EMBEDDED:
         # A handler in C runs in whichever thread gets the signal. uWSGI's ends Python, which here would never end.
@@ -169,11 +183,16 @@ def _before_fork() -> None:
     for thread in loops:
         thread.ask_to_pause()
     _await_rest(loops)
+    _await(lambda: set(_guests().values()) <= {threading.get_ident()})
 
 
 def _await_rest(threads: list[ClientThread]) -> None:
+    _await(lambda: all(thread.is_at_rest() for thread in threads))
+
+
+def _await(condition: Callable[[], bool]) -> None:
     deadline = monotonic() + _PATIENCE_S
-    while not all(thread.is_at_rest() for thread in threads) and monotonic() < deadline:
+    while not condition() and monotonic() < deadline:
         time.sleep(_POLL_S)
 
 

@@ -77,9 +77,9 @@ class RequestBatch(ABC, Generic[Q, R]):
         self.view = view
         self.requests = requests
         self.timeout_s = timeout_s
-        self.progress_at = view.now()  # last sign of progress, or the start
-        self._began = view.now() - max(0.0, view.settings.timeout_s - timeout_s)  # it may have waited before
-        self.end = view.now() + MAX_TIMEOUT_FACTOR * timeout_s
+        self.progress_at = now = view.now()  # last sign of progress, or the start
+        self._began = now - max(0.0, view.settings.timeout_s - timeout_s)  # it may have waited before
+        self.end = now + MAX_TIMEOUT_FACTOR * timeout_s
         self.results: list[R | TimeTierError | None] = [None] * len(requests)
         self.pending = list(range(len(requests)))
         self.max_requests = MAX_MESSAGE_ITEMS  # per message; reduced after a response was too large
@@ -398,12 +398,13 @@ class RequestBatch(ABC, Generic[Q, R]):
     def _note_served_groups(self) -> None:
         served = [index for index in self.pending if not isinstance(self.results[index], TimeTierError | None)]
         for group in self.outages.doubted.keys() & self._groups_of(served):
-            self.outages.answered(group)
+            self.view.on_loop(partial(self.outages.answered, group))
 
     def _refuse_groups_that_are_down(self) -> bool:
         """Fail the pending requests that wait for these groups. Return whether others are left."""
-        refusals = {group: self.view.refusal(group) for group in self.outages.down}
-        for index, group in self._obstacles().items():
+        obstacles = self._obstacles()
+        refusals = {group: self.view.refusal(group) for group in set(obstacles.values())}
+        for index, group in obstacles.items():
             message = f"{describe_timeline(self.requests[index].timeline)}: {refusals[group].message}"
             self.results[index] = self.timeout_error(index, message, **refusals[group].fields)
         self.pending = [index for index in self.pending if self.results[index] is None]

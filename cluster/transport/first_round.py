@@ -27,12 +27,13 @@ def ask_first_choices(
 
     `message`: takes the indices of a node's timelines, and its time-out in milliseconds.
     """
-    if not view.routing.topology.cache_nodes:
+    routing = view.routing
+    if not routing.topology.cache_nodes:
         return []
-    by_node = view.routing.by_first_cache_node(timelines)
+    by_node = routing.by_first_cache_node(timelines)
     if not (view.all_well or all(map(view.is_well, by_node))):
         return []
-    if view.read_outages.down and not view.read_outages.down.isdisjoint(view.routing.storage_groups(timelines)):
+    if view.read_outages.down and not view.read_outages.down.isdisjoint(routing.storage_groups(timelines)):
         return []
     work_s = WORK_TIMEOUT_FACTOR * view.attempt_timeout_s() + READ_SLACK_S * max(map(len, by_node.values()), default=0)
     attempt_s, node_ms = attempt_times(work_s, MAX_TIMEOUT_FACTOR * timeout_s, stays=False)

@@ -14,6 +14,8 @@ in turns with all others, so that a slow store keeps completing work and a small
 
 A slow store is not a failed one: as long as the store works on what this lane has sent, queued calls don't time out.
 Only `max_wait_s` without any progress ends a call.
+
+A small blocking call that is alone has nothing to be merged with. It passes by the lanes, in its caller's thread.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ from ..config import defaults
 from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable
 from ..support.adaptive_timeout import AdaptiveTimeout
 from ..support.admission import RETRY_AFTER_S
+from ..support.callers import Callers
 from ..support.formatting import seconds
 from ..support.task_runner import TaskRunner
 from .batch import MAX_TIMEOUT_FACTOR
@@ -94,6 +97,7 @@ class ListShape:
 
 ROWS = ListShape()
 _SMALL_PIECE = 500
+_LONE_BYTES = 32 << 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -476,10 +480,32 @@ LaneKey = int | tuple[int, ...]
 """A storage group, or the groups of one of `Routing.handovers`."""
 
 
+class _Bypass(msgspec.Struct, Generic[Q, R], eq=False):
+    """Stands for a lane in the thread of a blocking caller."""
+
+    lanes: Lanes[Q, R]
+    group: LaneKey
+
+    def submit(self, requests: Q, size_bytes: int = 0) -> Awaitable[R]:
+        """Run a lone call's batch at once. Other calls move to the loop, and into the lane."""
+        lanes = self.lanes
+        if size_bytes <= _LONE_BYTES and lanes._callers.is_lone() and len(requests) < lanes._limits.big_items:
+            return lanes._run_batch(requests, lanes._limits.max_wait_s, _ignore)
+        return self._submit_on_loop(requests, size_bytes)
+
+    async def _submit_on_loop(self, requests: Q, size_bytes: int) -> R:
+        await self.lanes._callers.to_loop()
+        return await self.lanes.lane(self.group).submit(requests, size_bytes)
+
+
+def _ignore(_: float) -> None:
+    """No other calls wait behind a lone one."""
+
+
 class Lanes(Generic[Q, R]):
     """The lanes of a client.
 
-    `down`: the groups whose batches fail at once, at present.
+    `down`: the groups whose batches fail at once, at present. `callers`: in whose threads `run_batch` may begin.
     """
 
     def __init__(
@@ -490,7 +516,9 @@ class Lanes(Generic[Q, R]):
         *,
         shape: BatchShape[Any, Any] = ROWS,
         down: Collection[int] = (),
+        callers: Callers | None = None,
     ) -> None:
+        self._callers = callers or Callers()
         self._down = down
         self._run_batch = run_batch
         self._size_bytes = size_bytes
@@ -510,14 +538,17 @@ class Lanes(Generic[Q, R]):
         for index, group in enumerate(groups):
             parts.setdefault(group, []).append(index)
         shape = self._shape
+        await self._callers.to_loop()
         answers = await asyncio.gather(
             *[self._submit_part(group, shape.taken(requests, indices)) for group, indices in parts.items()]
         )
         results: R = shape.gathered(len(requests), zip(parts.values(), answers, strict=True))
         return results
 
-    def lane(self, group: LaneKey) -> Lane[Q, R]:
+    def lane(self, group: LaneKey) -> Lane[Q, R] | _Bypass[Q, R]:
         """Return the lane of one group, for callers with requests of that group only."""
+        if self._callers.threads and self._callers.is_caller():
+            return _Bypass(self, group)
         # A refusal must not wait behind batches that hang.
         if self._down and (group if isinstance(group, int) else group[0]) in self._down:
             return Lane(self._run_batch, self._limits, shape=self._shape)

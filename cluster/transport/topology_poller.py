@@ -38,7 +38,7 @@ class TopologyPoller:
         self._view = view
         self._carrier = carrier
         self._wanted = asyncio.Event()
-        view.on_stale = self._wanted.set
+        view.on_stale = lambda: view.on_loop(self._wanted.set)
         self._task = asyncio.get_running_loop().create_task(self._poll())
 
     async def stop(self) -> None:

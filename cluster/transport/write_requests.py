@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from itertools import repeat
-from operator import countOf, itemgetter
+from operator import attrgetter, countOf, itemgetter
 from typing import Any, TypeVar, overload
 
 import msgspec
@@ -26,6 +26,12 @@ _PUT, _ONE, _ALWAYS = bytes((PUT,)), pack_u32([1]), pack_i64([-1])
 
 Mutations = tuple[bytes, bytes, bytes, list[bytes], list[bytes]]
 """Columns of a `Write`: `if_version`, `counts`, `kinds`, `keys`, `values`."""
+Options = tuple[bytes, bytes, bytes, list[bytes], list[bytes], list[tuple[str, int]]]
+"""Further ones: `keep_last`, `by_item`, `guards`, `popped`, `aliases`, `units`."""
+
+_options_of = attrgetter("keep_last", "by_item", "guard", "popped", "alias", "unit")
+_unit_of = attrgetter("table", "per_second")
+_timeline_of, _size_of = attrgetter("timeline"), attrgetter("size_bytes")
 
 
 class WriteRequest(msgspec.Struct, gc=False):
@@ -148,12 +154,12 @@ def are_versions(results: list[Any]) -> bool:
 
 def timelines_in(requests: Sequence[WriteRequest]) -> list[bytes]:
     """Return the timeline of each request."""
-    return requests.timelines if type(requests) is PlainPuts else [request.timeline for request in requests]
+    return requests.timelines if type(requests) is PlainPuts else list(map(_timeline_of, requests))
 
 
 def bytes_in(requests: Sequence[WriteRequest]) -> int:
     """Return the approximate size of requests in a message."""
-    return requests.size_bytes if type(requests) is PlainPuts else sum([request.size_bytes for request in requests])
+    return requests.size_bytes if type(requests) is PlainPuts else sum(map(_size_of, requests))
 
 
 def mutations_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> Mutations:
@@ -172,42 +178,20 @@ def mutations_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> Mu
     return pack_i64(conditions), pack_u32(counts), b"".join(kinds), keys, values
 
 
-def keep_last_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> bytes:
-    """Return the column `keep_last` of the requests at these indices."""
-    column = [] if type(requests) is PlainPuts else [requests[index].keep_last for index in indices]
-    return pack_i64(column) if any(column) else b""
-
-
-def by_item_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> bytes:
-    """Return the column `by_item` of the requests at these indices."""
-    column = [] if type(requests) is PlainPuts else [requests[index].by_item for index in indices]
-    return bytes(column) if any(column) else b""
-
-
-def guards_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> bytes:
-    """Return the column `guards` of the requests at these indices."""
-    column = [] if type(requests) is PlainPuts else [requests[index].guard for index in indices]
-    return pack_i64(column) if column.count(NO_GUARD) < len(column) else b""
-
-
-def popped_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> list[bytes]:
-    """Return the column `popped` of the requests at these indices."""
-    column = [] if type(requests) is PlainPuts else [requests[index].popped for index in indices]
-    return column if any(column) else []
-
-
-def aliases_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> list[bytes]:
-    """Return the column `aliases` of the requests at these indices."""
+def options_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> Options:
+    """Return the optional columns of the requests at these indices. One that no request needs is empty."""
     if type(requests) is PlainPuts:
-        return requests.tags and picked(requests.tags, indices)
-    column = [requests[index].alias for index in indices]
-    return column if any(column) else []
-
-
-def units_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> list[tuple[str, int]]:
-    """Return `Write.units` for the requests at these indices."""
-    units = [requests.unit] if type(requests) is PlainPuts else dict.fromkeys([requests[at].unit for at in indices])
-    return [(unit.table, unit.per_second) for unit in units if unit is not None]
+        tags, unit = requests.tags and picked(requests.tags, indices), requests.unit
+        return b"", b"", b"", [], tags, [] if unit is None else [_unit_of(unit)]
+    keep_last, by_item, guards, popped, aliases, units = zip(*map(_options_of, picked(requests, indices)), strict=True)
+    return (
+        pack_i64(keep_last) if any(keep_last) else b"",
+        bytes(by_item) if any(by_item) else b"",
+        pack_i64(guards) if guards.count(NO_GUARD) < len(guards) else b"",
+        list(popped) if any(popped) else [],
+        list(aliases) if any(aliases) else [],
+        list(map(_unit_of, filter(None, dict.fromkeys(units)))),
+    )
 
 
 class WriteShape(ListShape):
@@ -216,7 +200,7 @@ class WriteShape(ListShape):
     def taken(self, requests: Sequence[WriteRequest], indices: Sequence[int]) -> Any:
         if type(requests) is PlainPuts:
             keys, values = picked(requests.keys, indices), picked(requests.values, indices)
-            tags = aliases_in(requests, indices)
+            tags = requests.tags and picked(requests.tags, indices)
             return PlainPuts(
                 picked(requests.timelines, indices), keys, values, 0, requests.request_id, tags, requests.unit
             )

@@ -10,6 +10,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from timetier.cluster.client.loop_thread import LoopThread
+from timetier.cluster.support.callers import Callers
 
 from . import virtual_time
 
@@ -83,6 +84,9 @@ class NoThread(LoopThread):
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         return self._shared.run(coroutine)
+
+    def run_short(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        return Callers.of(self._shared).run(coroutine, self._shared.run)
 
     def is_current(self) -> bool:
         return False
