@@ -45,16 +45,20 @@ _INSTANT_BYTES = 8
 
 
 async def check_bare_deletions(
-    read: ReadSpan, count: ReadParts, requests: Sequence[WriteRequest], now: Callable[[], float], callers: Callers
+    read: ReadSpan, count: ReadParts, requests: Sequence[WriteRequest], loop: asyncio.AbstractEventLoop | None = None
 ) -> Errors:
-    """Return the errors of the requests that are refused, or could not be checked. These must not be applied."""
+    """Return the errors of the requests that are refused, or could not be checked. These must not be applied.
+
+    `loop`: the store's, if this may begin in a caller's thread.
+    """
+    loop = loop or asyncio.get_running_loop()
     asked = [(index, one) for index, request in enumerate(requests) for one in _doubtful_keys(request)]
     has_waited = False
     if len(asked) >= _FEW_KEYS:
-        asked, has_waited = await _near_ids(count, requests, asked, now)
+        asked, has_waited = await _near_ids(count, requests, asked, loop.time)
     if len(asked) > 1:  # their reads run in tasks
-        await callers.to_loop()
-    refused, unread = await _read_all(read, requests, asked, has_waited, now)
+        await Callers.of(loop).to_loop()
+    refused, unread = await _read_all(read, requests, asked, has_waited, loop.time)
     return unread | {index: refusal_of_request(errors) for index, errors in refused.items()}
 
 

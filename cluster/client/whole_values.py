@@ -76,14 +76,14 @@ def are_small(requests: Sequence[WriteRequest]) -> bool:
 
 
 class WholeValues:
-    """The large values of one store. `run`: runs a script on its carrier. `callers`: they move to the loop here.
+    """The large values of one store. `run`: runs a script on its carrier. Needs a running event loop.
 
     A method that joins a page returns None if even its first item has changed since: the caller reads it again. That
     takes a run of the collector between the two reads, so writers alone can't keep a reader from its result.
     """
 
-    def __init__(self, view: View, run: Callable[[Script[Any]], Awaitable[Any]], callers: Callers) -> None:
-        self._to_loop = callers.to_loop
+    def __init__(self, view: View, run: Callable[[Script[Any]], Awaitable[Any]]) -> None:
+        self._to_loop = Callers.of(asyncio.get_running_loop()).to_loop
         self._view = view
         self._run = run
         self._uploads = asyncio.Semaphore(_UPLOADS_AT_ONCE)

@@ -50,8 +50,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
 class _RealTimeLoop(asyncio.SelectorEventLoop):
     """asyncio's loop, with a clock that tests of an application don't stop (see `monkey_patches.py`)."""
 
-    def time(self) -> float:
-        return monotonic()
+    time = staticmethod(monotonic)  # without a frame of Python: each message reads it several times
 
 
 class _Soon(msgspec.Struct, eq=False):
