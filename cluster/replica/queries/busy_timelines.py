@@ -12,28 +12,37 @@ wanted item in the blocks. Write times are those of the rows themselves: nothing
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
-from itertools import compress, islice
+from itertools import compress
 from typing import NamedTuple
 
 import msgspec
 import numpy as np
 
-from ...keys import MAX_TIMESTAMP, timestamp_floor
+from ...keys import bucket_of
 from ...messages import ERASE, WIPE, RowFilter
 from ..state.core import Core
 from ..state.engine import NAME
 from ..state.link_index import TableLinks
-from ..state.row_kinds import ITEM, META
-from ..state.rows import VERSION_BYTES, TimelineMeta, end_of_rows, log_key, prefix_end
+from ..state.row_kinds import ITEM
+from ..state.rows import VERSION_BYTES, end_of_rows, prefix_end
 from ..state.timeline import Timeline
+from .bulk_reads import (
+    ABOVE_ALL,
+    State,
+    announce,
+    announce_rows,
+    as_timeline,
+    first_names,
+    meta_rows_of_table,
+    states_of,
+)
 
-_TIMELINES_AT_ONCE = 128  # one seek may pass over the evicted rows of them all
+_TIMELINES_AT_ONCE = 128
 _ROWS_PER_TIMELINE = 16  # whose write times are checked in the time that it takes to look at a timeline
 _PARTS_PER_SLICE = 8  # to check a row's write time costs a fraction of what `slice_rows` is meant for
 _WRITTEN_BYTES = 8  # begin a row
-_ABOVE_ALL = timestamp_floor(MAX_TIMESTAMP + 1)  # item keys
 
 
 class Step(NamedTuple):
@@ -65,65 +74,42 @@ class BusyTimelines:
             low, high = min(block.low for block in blocks), max(block.high for block in blocks)
             self._span = max(wanted.low, low), min(wanted.high, end_of_rows(b"", high))
 
-    def steps(self, table: bytes, cursor: bytes) -> Iterator[Step]:
-        """Search the timelines with a table prefix. `cursor`: b"", or that of a step: a timeline, or a place in it."""
+    def steps(self, table: bytes, cursor: bytes) -> Iterator[Step | None]:
+        """Search the timelines with a table prefix. `cursor`: b"", or that of a step: a timeline, or a place in it.
+
+        None only ends a slice.
+        """
         core, end = self._core, prefix_end(table)
         at = cursor or table
         while at:
             first = _timeline_in(at, len(table)) if at != table else at
-            scan = islice(core.engine.scan(META + first, META + end), _TIMELINES_AT_ONCE + 1)
-            keys = [name[1:] for name, _ in scan]
-            following = keys.pop() if len(keys) > _TIMELINES_AT_ONCE else b""
+            listing = meta_rows_of_table(core, table[4:], [bucket_of(table)], first, _TIMELINES_AT_ONCE)
+            keys, _, following, _ = yield from listing
             stop = following or end
             while at < stop:
+                if self._wanted.written is None:
+                    yield from announce(core, keys, (ITEM,), self._wanted.low, self._wanted.low + b"\0")
+                else:
+                    yield from announce_rows(core, ranges=[(ITEM + at, ITEM + stop)])
                 busy, rows, at = self._written_within(at, stop, len(table))
-                count = bisect_right(keys, at, key=lambda key: key + _ABOVE_ALL)
+                count = bisect_right(keys, at, key=lambda key: key + ABOVE_ALL)
                 passed, keys = keys[:count], keys[count:]
-                busy.update(self._busy_among(passed, stop))
-                quiet, looked = len(set(passed) - busy), count + rows // _ROWS_PER_TIMELINE
-                yield Step(self._states(busy), quiet, looked, at if at < stop else following)
+                busy.update(self._busy_among(passed))
+                quiet, looked, found = len(set(passed) - busy), count + rows // _ROWS_PER_TIMELINE, sorted(busy)
+                timelines = list(map(as_timeline, found, states_of(core, found)))
+                yield Step(timelines, quiet, looked, at if at < stop else following)
             at = following
 
-    def _busy_among(self, keys: list[bytes], stop: bytes) -> list[bytes]:
+    def _busy_among(self, keys: list[bytes]) -> list[bytes]:
         """Return those of some neighbours that are busy for another reason than a write time.
 
         This is done in one slice, since a wipe may take the place of tombstones.
         """
-        for key in keys if self._core.quarantine.has_timelines else ():
-            self._core.quarantine.require_free(key)
-        return [*self._with_rows(keys, stop), *(self._with_deletions(keys) if self.links.links else ())]
-
-    def _with_rows(self, keys: Sequence[bytes], stop: bytes) -> set[bytes]:
-        """Return those of some neighbours that have a row in the span. All their rows lie below `stop`."""
-        found: set[bytes] = set()
-        if self._span is None or not keys:
-            return found
-        (low, high), seek, name = self._span, self._core.engine.seeker(ITEM + stop), b""
-        for key in keys:
-            prefix = ITEM + key
-            if name < prefix + low:
-                row = next(seek(prefix + low), None)
-                if row is None:
-                    break
-                name = row[NAME]
-            if name < prefix + high:
-                found.add(key)
-        return found
-
-    def _with_deletions(self, keys: Sequence[bytes]) -> Iterator[bytes]:
-        """Yield the timelines that may have a wipe or a deleted span, also in an open entry."""
-        core, absent = self._core, []
-        for key in keys:
-            if (held := core.peek(key)) is None:
-                absent.append(key)
-            elif held.wiped or held.deleted_spans or _is_deleting(held):
-                yield key
-        rows = core.engine.get_many([META + key for key in absent])
-        metas = {key: TimelineMeta.decode(row) for key, row in zip(absent, rows, strict=True) if row is not None}
-        later = core.engine.get_many([log_key(key, meta.chosen + 1) for key, meta in metas.items()])
-        for (key, meta), record in zip(metas.items(), later, strict=True):
-            if meta.wiped or meta.deleted_spans or record is not None:  # then the row lags, or an entry is open
-                yield key
+        core = self._core
+        for key in keys if core.quarantine.has_timelines else ():
+            core.quarantine.require_free(key)
+        with_rows = first_names(core, dict.fromkeys(keys, self._span)) if self._span else ()
+        return [*with_rows, *(compress(keys, map(_has_deletions, states_of(core, keys))) if self.links.links else ())]
 
     def _written_within(self, at: bytes, stop: bytes, table_bytes: int) -> tuple[set[bytes], int, bytes]:
         """Check a slice of rows. Return the timelines with a wanted one, the number of rows, and where to go on."""
@@ -143,14 +129,8 @@ class BusyTimelines:
         last = rows[-1][NAME][1:]
         key = _timeline_in(last, table_bytes)
         is_done = key in found or last >= key + wanted.high
-        at = key + _ABOVE_ALL if is_done else max(last + b"\x00", key + wanted.low)
+        at = key + ABOVE_ALL if is_done else max(last + b"\x00", key + wanted.low)
         return found, len(rows), at
-
-    def _states(self, keys: set[bytes]) -> list[Timeline]:
-        """Return the states of timelines, without loading them into memory."""
-        core, ordered = self._core, sorted(keys)
-        absent = {timeline.key: timeline for timeline in core.read_absent(ordered)} if keys else {}
-        return [absent.get(key) or core.read_only(key) for key in ordered]
 
 
 def _timeline_in(name: bytes, table_bytes: int) -> bytes:
@@ -158,6 +138,7 @@ def _timeline_in(name: bytes, table_bytes: int) -> bytes:
     return name[: table_bytes + 1 + name[table_bytes]]
 
 
-def _is_deleting(timeline: Timeline) -> bool:
-    """Return whether the open entry has a wipe or a deleted span."""
-    return (record := timeline.record) is not None and (WIPE in record.kinds or ERASE in record.kinds)
+def _has_deletions(state: State) -> bool:
+    """Return whether a timeline has a wipe or a deleted span, also in its open entry."""
+    kinds = state.record.kinds if isinstance(state, Timeline) and state.record is not None else b""
+    return bool(state.wiped or state.deleted_spans) or WIPE in kinds or ERASE in kinds

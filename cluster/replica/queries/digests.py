@@ -11,8 +11,8 @@ The version of the bucket's system timeline determines which links and horizons 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator, Set
-from itertools import islice
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from itertools import islice, pairwise
 from typing import NamedTuple
 
 from ...errors import InvalidRequest
@@ -31,9 +31,11 @@ from ...messages import DELETE, AskDigests, Digests, pack_i64, unpack_i64
 from ...timelines.digest_parts import COUNT_BYTES, IDS_BYTES, NO_WIPED, ROWS_BYTES
 from ..state.copy_record import donor_of
 from ..state.core import Core
+from ..state.engine import NAME
 from ..state.held_tails import QUERY
 from ..state.link_index import NO_LINKS, LinkIndex
-from ..state.row_kinds import META, end_of
+from ..state.needs import Need, Part
+from ..state.row_kinds import ITEM, LOG, META, end_of
 from ..state.rows import (
     VERSION_BYTES,
     decode_record,
@@ -46,15 +48,17 @@ from ..state.rows import (
     version_of,
 )
 from ..state.timeline import Timeline
+from .bulk_reads import BulkAnswer, ShortTimelines, State, last_batch, states_of
 from .slices import PinnedTimeline, Slices, in_one_slice, read_pinned
-from .visible_rows import NewestRows
+from .visible_rows import NewestRows, Row
 
 DIGEST_BYTES = 16
-TIMELINES_PER_ANSWER = 100  # about 10 ms of work
-TIMELINES_PER_SLICE = 10
+TIMELINES_PER_ANSWER = 400  # about 10 ms of work
+TIMELINES_PER_SLICE = 50
 LOOKS_PER_ANSWER = 500  # for timelines of one table, about 10 us each
 LOOKS_PER_SLICE = 50
 BYTES_PER_ANSWER = 1 << 20  # of rows read for one answer; a timeline is never split
+_LEAST_BYTES = 64  # that a timeline counts for
 _NONE = bytes(DIGEST_BYTES)
 
 
@@ -67,41 +71,17 @@ class DigestIndex:
 
     def slices(self, message: AskDigests, owned: Set[int]) -> Slices[tuple[Digests, int]]:
         """Return the answer, and the engine batch that must be durable before it is sent. Sliced, as rows are many."""
-        answer = Digests([], b"", b"", b"", -1, b"", self.core.life, donor_of(self.core))
-        versions: list[int] = []
-        systems: list[int] = []
-        wiped: list[int] = []
-        asked_wiped = dict(zip(message.timelines, unpack_i64(message.wiped), strict=False))
-        digests = bytearray()
-        size = after = 0
         asked, rest = yield from self._asked(message, owned)
-        keys = [key for key, _ in asked]
-        for index, (key, at) in enumerate(asked):
-            if not message.timelines and size >= BYTES_PER_ANSWER:
-                rest = key
-                break
-            yield from self.core.upcoming.before_rows(keys, index)
-            found = _Found(-1, -1, None, 0, 0)  # of a lost timeline: the others can still be compared
-            if not self.core.quarantine.has_lost(key):
-                self.core.set_subject(key)
-                found = yield from self._read(key, at, asked_wiped.get(key, NO_WIPED))
-                self._update_hold(key, at, is_found=found.digest is not None)
-            self.core.subject = b""
-            answer.timelines.append(key)
-            versions.append(-1 if found.digest is None else found.version)
-            systems.append(found.system_version)
-            wiped.append(found.wiped)
-            digests += found.digest or _NONE
-            size += found.nbytes
-            after = max(after, found.last_write_batch)
-            if len(versions) % TIMELINES_PER_SLICE == 0 or found.nbytes * TIMELINES_PER_SLICE > BYTES_PER_ANSWER:
-                yield
-        if rest:
-            answer.next_bucket, answer.next_cursor = bucket_of(rest), rest
-        answer.versions, answer.systems, answer.digests = pack_i64(versions), pack_i64(systems), bytes(digests)
-        answer.wiped = pack_i64(wiped)
-        self.core.counters.add("digests", len(versions))
-        return answer, after
+        page, keys = _Page(self, message, asked), [key for key, _ in asked]
+        yield from page.read(keys, (ITEM, LOG))
+        rest, found = keys[page.done] if page.done < len(keys) else rest, page.found
+        versions = pack_i64([-1 if one.digest is None else one.version for one in found])
+        systems, digests = pack_i64([one.system_version for one in found]), [one.digest or _NONE for one in found]
+        columns = keys[: page.done], versions, systems, b"".join(digests)
+        answer = Digests(*columns, bucket_of(rest) if rest else -1, rest, self.core.life, donor_of(self.core))
+        answer.wiped = pack_i64([one.wiped for one in found])
+        self.core.counters.add("digests", len(found))
+        return answer, max([self.core.copied_batch, *(one.last_write_batch for one in found)])
 
     def _asked(self, message: AskDigests, owned: Set[int]) -> Slices[tuple[list[tuple[bytes, int]], bytes]]:
         """Return the timelines, each with its version (-1: the current one), and where to continue, b"" at the end."""
@@ -112,6 +92,7 @@ class DigestIndex:
             return list(zip(message.timelines, at, strict=True)), b""
         self.core.save_all_meta()
         start = message.cursor or bucket_prefix(max(message.bucket, 0))
+        yield from self.core.upcoming.announce([Need(start, Part.NAMES)])
         if message.table:
             found, rest = yield from self._of_table(message.table, start, owned)
         else:
@@ -147,22 +128,15 @@ class DigestIndex:
                 yield
         return found, start
 
-    def _update_hold(self, key: bytes, at: int, *, is_found: bool) -> None:
-        """Hold a timeline from a request for a version that is gone, until one for a certain version succeeds."""
-        held = self.core.held_versions
-        if is_found and at >= 0:
-            held.release(key)
-        elif key in held or (not is_found and at < self.core.read_only(key).chosen):
-            held.hold(self.core.read_only(key))
-
-    def _read(self, key: bytes, at: int, wiped: int = NO_WIPED) -> Slices[_Found]:
+    def read(self, key: bytes, at: int, wiped: int = NO_WIPED) -> Slices[_Found]:
+        """Return the digest as of a version, -1 for the current one."""
         found = yield from read_pinned(_Digest(self, key, at, wiped).read)
         self.core.tails.release(key, QUERY, found.version)
         return found
 
     def in_slices(self, key: bytes, at: int, system_version: int) -> Slices[bytes | None]:
         """Return the digest as of these versions, None if this replica cannot compute it."""
-        found = yield from self._read(key, at)
+        found = yield from self.read(key, at)
         return found.digest if found.system_version == system_version else None
 
     def of(self, timeline: Timeline, at: int) -> tuple[bytes | None, int]:
@@ -187,6 +161,61 @@ class _Found(NamedTuple):
     wiped: int = 0
 
 
+class _Page(BulkAnswer):
+    """The digests of one answer. Timelines that are asked for by name are read one by one: few are current."""
+
+    def __init__(self, index: DigestIndex, message: AskDigests, asked: list[tuple[bytes, int]]) -> None:
+        super().__init__(index.core)
+        self.found: list[_Found] = []
+        self._index = index
+        self._asked = asked
+        self._is_by_name = bool(message.timelines)
+        self._wiped = dict(zip(message.timelines, unpack_i64(message.wiped), strict=False))
+        self._size = 0
+
+    @property
+    def is_full(self) -> bool:
+        return not self._is_by_name and self._size >= BYTES_PER_ANSWER
+
+    def add_short(self, keys: Sequence[bytes]) -> bool:
+        if self._is_by_name:
+            return True
+        core, keys = self.core, keys[:TIMELINES_PER_SLICE]
+        logs = ShortTimelines(core, keys, LOG)
+        logs.take(keys)
+        logs.close()
+        items = ShortTimelines(core, keys)
+        has_all = items.take(logs.keys)
+        states = states_of(core, items.keys)
+        row_keys, rows, starts = items.visible(states)
+        places = zip(items.keys, states, pairwise(starts), pairwise([0, *logs.ends]), strict=False)
+        for key, state, (start, end), (first, last) in places:
+            visible = zip(row_keys[start:end], rows[start:end], strict=True)
+            self._add(key, -1, _Digest(self._index, key, -1).of_rows(state, visible, logs.stored[first:last]))
+            self.done += 1
+        return logs.is_stuck if has_all else items.is_stuck
+
+    def add_one(self, key: bytes) -> Slices[bool]:
+        if self.core.quarantine.has_lost(key):  # the others can still be compared
+            self.found.append(_Found(-1, -1, None, 0, 0))
+            return False
+        self.core.set_subject(key)
+        _, at = self._asked[self.done]
+        found = yield from self._index.read(key, at, self._wiped.get(key, NO_WIPED))
+        self._add(key, at, found)
+        return self._is_by_name
+
+    def _add(self, key: bytes, at: int, found: _Found) -> None:
+        """Also hold a timeline from a request for a version that is gone, until one for a certain version succeeds."""
+        held, is_found = self.core.held_versions, found.digest is not None
+        if is_found and at >= 0:
+            held.release(key)
+        elif key in held or (not is_found and at < self.core.read_only(key).chosen):
+            held.hold(self.core.read_only(key))
+        self.found.append(found)
+        self._size += found.nbytes
+
+
 class _Digest:
     """Computation of one timeline's digest as of a version, -1 for the current one."""
 
@@ -204,44 +233,43 @@ class _Digest:
         at = timeline.chosen if self._at < 0 else self._at
         system = self._core.timeline(system_timeline(bucket_of(self._key)))
         pinned = PinnedTimeline(self._core, timeline, system, at)
-        low = max(at - self._core.settings.request_id_entries + 1, timeline.log_low)
         is_cleared = 0 < at <= timeline.cleared
         if is_cleared and (held := self._core.held_versions.deletions_at(timeline, at)):
             pinned.wiped, pinned.deleted_spans = held.wiped, held.deleted_spans
         elif is_cleared or not timeline.floor <= at <= timeline.chosen:
             return _Found(at, pinned.system_version, None, pinned.last_write_batch, 0)
-        ids = self._request_ids(low, at)
+        ids = self._of_ids(timeline, at, self._core.engine.scan)
         is_linked = self._rule_of_links()
         digest = hashlib.blake2b(digest_size=ROWS_BYTES)
-        nbytes = 64
+        nbytes = _LEAST_BYTES
         newest = NewestRows(rows_prefix(self._key), pinned, at)
         prefix = rows_prefix(self._key)
         for part in pinned.rows(prefix, prefix_end(prefix), whole=whole):
             if part is None:
                 return None
-            for name, row in newest.of(part):
-                if not is_linked(name, row):
-                    digest.update(len(name).to_bytes(4, "big") + name + len(row).to_bytes(4, "big") + row)
-                    nbytes += len(name) + len(row)
+            nbytes += _add_rows(digest, newest.of(part), is_linked)
             if pinned.has_more and not whole:
                 self._core.tails.hold(self._core.read_only(self._key), QUERY, at)
                 yield
-        for name, row in newest.last():
-            if not is_linked(name, row):
-                digest.update(len(name).to_bytes(4, "big") + name + len(row).to_bytes(4, "big") + row)
-                nbytes += len(name) + len(row)
-        count = ((at + 1 - low) % (1 << 8 * COUNT_BYTES)).to_bytes(COUNT_BYTES, "big")
-        of_ids = count + hashlib.blake2b(ids, digest_size=IDS_BYTES).digest()
-        return _Found(
-            at, pinned.system_version, digest.digest() + of_ids, pinned.last_write_batch, nbytes, pinned.wiped
-        )
+        nbytes += _add_rows(digest, newest.last(), is_linked)
+        return _Found(at, pinned.system_version, digest.digest() + ids, pinned.last_write_batch, nbytes, pinned.wiped)
 
-    def _request_ids(self, low: int, at: int) -> bytes:
-        ids = bytearray()
-        for name, encoded in self._core.engine.scan(log_key(self._key, low), log_key(self._key, at + 1)):
+    def of_rows(self, state: State, visible: Iterable[Row], log: list[Row]) -> _Found:
+        """Return the digest of the current version, given its visible rows and the whole log."""
+        ids = self._of_ids(state, state.chosen, lambda low, high: [row for row in log if low <= row[NAME] < high])
+        digest = hashlib.blake2b(digest_size=ROWS_BYTES)
+        nbytes = _LEAST_BYTES + _add_rows(digest, visible, self._rule_of_links())
+        system, batch = self._core.timeline(system_timeline(bucket_of(self._key))), last_batch([state])
+        return _Found(state.chosen, system.chosen, digest.digest() + ids, batch, nbytes, state.wiped)
+
+    def _of_ids(self, state: State, at: int, scan: Callable[[bytes, bytes], Iterable[Row]]) -> bytes:
+        """Return the end of a digest."""
+        low, ids = max(at - self._core.settings.request_id_entries + 1, state.log_low), bytearray()
+        for name, encoded in scan(log_key(self._key, low), log_key(self._key, at + 1)):
             for request_id in decode_record(encoded).request_ids:
                 ids += log_entry(name).to_bytes(8, "big") + request_id
-        return bytes(ids)
+        count = ((at + 1 - low) % (1 << 8 * COUNT_BYTES)).to_bytes(COUNT_BYTES, "big")
+        return count + hashlib.blake2b(ids, digest_size=IDS_BYTES).digest()
 
     def _rule_of_links(self) -> Callable[[bytes, bytes], bool]:
         """Return a predicate: does a link allow a row to be evicted, or a horizon hide it, or does it hide nothing?
@@ -252,6 +280,8 @@ class _Digest:
             return _is_tombstone
         bucket, table, owner = split_timeline(self._key)
         links = self._links.of_bucket(bucket).tables.get(table, NO_LINKS)
+        if not links.links and links.horizon == MIN_TIMESTAMP:
+            return _is_tombstone
         owner_hash = timeline_hash(table, owner)
         untouched_from = max(links.horizon, links.sunk_before())
 
@@ -270,7 +300,17 @@ class _Digest:
                 return True
             return any(rule.covers(version_of(name), written) for rule in rules)
 
-        return is_linked if links.links or links.horizon != MIN_TIMESTAMP else _is_tombstone
+        return is_linked
+
+
+def _add_rows(digest: hashlib.blake2b, rows: Iterable[Row], is_linked: Callable[[bytes, bytes], bool]) -> int:
+    """Hash the rows that count, and return their bytes."""
+    nbytes = 0
+    for name, row in rows:
+        if not is_linked(name, row):
+            digest.update(len(name).to_bytes(4, "big") + name + len(row).to_bytes(4, "big") + row)
+            nbytes += len(name) + len(row)
+    return nbytes
 
 
 def _is_tombstone(name: bytes, row: bytes) -> bool:

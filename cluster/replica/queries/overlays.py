@@ -9,9 +9,8 @@ several replicas can be merged in any order. A replica knows no fact that it has
 entry and does not know whether that was chosen, it reports the entry as open, and the caller has it settled. So for any
 acknowledged entry, at least one replica of any majority reports either the fact or the open entry.
 
-The answer is computed in slices (`slices.py`). A timeline that is not in memory, has no row within the windows and no
-record after its meta row is answered from its meta row, and is not loaded: most timelines with cold blocks are of this
-kind.
+The answer is computed in slices (`slices.py`). Most timelines with cold blocks have no row within the windows and no
+open entry: they are read in bulk (`bulk_reads.py`).
 
 A scan with a filter gets other facts in the same frame: see `busy_timelines.py`.
 """
@@ -21,7 +20,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import islice, pairwise
+from itertools import pairwise
 
 from ...blocks.link import EvictionRule, Link, evict_up_to
 from ...errors import InvalidRequest, Unavailable
@@ -40,21 +39,18 @@ from ...messages import (
 )
 from ...timelines.deleted_spans import DeletedSpans
 from ..state.core import Core
-from ..state.engine import NAME
 from ..state.link_index import LinkIndex, TableLinks
-from ..state.row_kinds import META
+from ..state.row_kinds import ITEM
 from ..state.rows import (
     TIMESTAMP_BYTES,
     VERSION_BYTES,
-    TimelineMeta,
-    log_key,
-    prefix_end,
     rows_prefix,
     version_of,
     written_of,
 )
 from ..state.sink_bounds import table_prefix
 from ..state.timeline import Timeline
+from .bulk_reads import announce, first_names, last_batch, meta_rows_of_table, states_of
 from .busy_timelines import BusyTimelines, Step
 from .slices import PinnedTimeline, Slices, read_pinned
 
@@ -201,18 +197,19 @@ class Overlays:
             if rest is not None:
                 return part, rest
 
-    def _name_busy(self, part: _Part, steps: Iterator[Step], room: tuple[int, int]) -> Slices[bytes | None]:
+    def _name_busy(self, part: _Part, steps: Iterator[Step | None], room: tuple[int, int]) -> Slices[bytes | None]:
         """Do the same as `_fill` for a scan with a filter."""
         system, (most_bytes, most_timelines) = system_timeline(part.bucket), room
-        for busy, quiet, looked, following in steps:
-            for timeline in busy:
-                part.busy[timeline.key] = timeline.chosen + (timeline.accepted != NO_BALLOT)
-                part.size += len(timeline.key) + 16
-                part.after = max(part.after, timeline.last_write_batch)
-            part.quiet += quiet
-            part.looked += looked
-            if not following or part.size >= most_bytes or part.looked >= most_timelines:
-                return following
+        for step in steps:
+            if step is not None:
+                for timeline in step.busy:
+                    part.busy[timeline.key] = timeline.chosen + (timeline.accepted != NO_BALLOT)
+                    part.size += len(timeline.key) + 16
+                    part.after = max(part.after, timeline.last_write_batch)
+                part.quiet += step.quiet
+                part.looked += step.looked
+                if not step.following or part.size >= most_bytes or part.looked >= most_timelines:
+                    return step.following
             yield
             if self.core.timeline(system).chosen != part.system_version:
                 return None
@@ -224,10 +221,13 @@ class Overlays:
             return b""
         windows = _Windows(part.links.links)
         system = system_timeline(part.bucket)
-        at = META + (cursor or prefix)
-        while self.core.timeline(system).chosen == part.system_version:
-            meta_rows = list(islice(self.core.engine.scan(at, META + prefix_end(prefix)), _META_ROWS_AT_ONCE))
-            for key in self._take_unchanged([(name[1:], meta_row) for name, meta_row in meta_rows], windows, part):
+        core, at = self.core, cursor or prefix
+        while True:
+            keys, _, at, _ = yield from meta_rows_of_table(core, prefix[4:], [part.bucket], at, _META_ROWS_AT_ONCE)
+            yield from announce(core, named := list(filter(windows.holds, keys)), (ITEM,), high=b"\0")
+            if core.timeline(system).chosen != part.system_version:
+                return None
+            for key in self._take_unchanged(named, windows, part):
                 reading = _Timeline(self.core, key, windows)
                 self.core.set_subject(key)
                 pinned = yield from read_pinned(reading.read)
@@ -238,39 +238,29 @@ class Overlays:
                 part.add(key, windows.hidden_by(key, pinned.wiped, pinned.deleted_spans), reading.items)
                 if reading.open_entry:
                     part.add_open(key, reading.open_entry)
-            part.looked += len(meta_rows)
-            if len(meta_rows) < _META_ROWS_AT_ONCE:
-                return b""
-            at = meta_rows[-1][NAME] + b"\x00"
+            part.looked += len(keys)
             most_bytes, most_timelines = room
-            if part.size >= most_bytes or part.looked >= most_timelines:
-                return at[1:]
+            if not at or part.size >= most_bytes or part.looked >= most_timelines:
+                return at
             yield
-        return None
 
-    def _take_unchanged(self, meta_rows: list[tuple[bytes, bytes]], windows: _Windows, part: _Part) -> list[bytes]:
-        """Add the timelines that their meta row or memory fully describes. Return the others that have blocks."""
-        core = self.core
-        named = [(key, TimelineMeta.decode(meta_row)) for key, meta_row in meta_rows if windows.holds(key)]
-        later = core.engine.get_many([log_key(key, meta.chosen + 1) for key, meta in named])
-        busy = []
-        for (key, meta), record in zip(named, later, strict=True):
+    def _take_unchanged(self, keys: list[bytes], windows: _Windows, part: _Part) -> list[bytes]:
+        """Add those of some timelines with blocks that their state fully describes. Return the others."""
+        core, spans, busy = self.core, {}, []
+        for key in keys:
             core.set_subject(key)
-            known: TimelineMeta | Timeline = core.timeline(key) if core.holds(key) else meta
-            is_open = known.record is not None if isinstance(known, Timeline) else record is not None
-            if is_open or self._has_rows(key, windows):
+            low, high = windows.span(key)
+            spans[key] = timestamp_floor(low), timestamp_floor(high)
+        core.subject = b""
+        states, with_rows = states_of(core, keys), first_names(core, spans)
+        for key, state in zip(keys, states, strict=True):
+            core.subject = key
+            if key in with_rows or (isinstance(state, Timeline) and state.record is not None):
                 busy.append(key)
             else:
-                part.add(key, windows.hidden_by(key, known.wiped, known.deleted_spans), [])
-                part.after = max(part.after, known.last_write_batch if isinstance(known, Timeline) else 0)
-        core.subject = b""
+                part.add(key, windows.hidden_by(key, state.wiped, state.deleted_spans), [])
+        core.subject, part.after = b"", max(part.after, last_batch(states))
         return busy
-
-    def _has_rows(self, key: bytes, windows: _Windows) -> bool:
-        prefix = rows_prefix(key)
-        low, high = windows.span(key)
-        rows = self.core.engine.scan(prefix + timestamp_floor(low), prefix + timestamp_floor(high))
-        return next(iter(rows), None) is not None
 
 
 class _Windows:

@@ -90,6 +90,19 @@ def in_one_slice(slices: Slices[T]) -> T:
             return result
 
 
+def forgetting(answer: Slices[T], forget: Callable[[], None]) -> Slices[T]:
+    """Return an answer, and call `forget` after each slice: what was read ahead gets stale."""
+    while True:
+        try:
+            next(answer)
+        except StopIteration as stop:
+            found: T = stop.value
+            return found
+        finally:
+            forget()
+        yield
+
+
 def read_pinned(read: Callable[[bool], Slices[T | None]]) -> Slices[T]:
     """Return the result of a pinned part, restarting it as needed. `read(whole)` returns None to be restarted.
 

@@ -22,7 +22,7 @@ from ..state.receipts import receipt_key
 from ..state.row_kinds import ITEM, LOG, POPPED, RECEIPT
 from ..state.rows import VERSION_BYTES, Record, decode_record, log_entry, log_key, prefix_end, version_of
 from ..state.timeline import Timeline
-from .slices import PinnedTimeline, Slices
+from .slices import PinnedTimeline, Slices, forgetting
 
 T = TypeVar("T")
 Row = tuple[bytes, bytes]  # name and value
@@ -126,15 +126,7 @@ class VisibleRows:
 
     def in_slices(self, answer: Slices[T]) -> Slices[T]:
         """Return an answer. What was read ahead is dropped at each pause: it gets stale, and a scan keeps old files."""
-        while True:
-            try:
-                next(answer)
-            except StopIteration as stop:
-                found: T = stop.value
-                return found
-            finally:
-                self._forget()
-            yield
+        return forgetting(answer, self._forget)
 
     def _forget(self) -> None:
         """Close the scans, and drop what was read ahead."""

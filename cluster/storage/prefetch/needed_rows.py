@@ -113,8 +113,8 @@ def first_read(need: Need) -> tuple[bytes, bool]:
             return RECEIPT_INDEX + need.timeline + need.key, False
         case Part.LINKS:
             return head_key(table_prefix_of(need.timeline)), False
-        case Part.ROWS if need.ranges:
-            return need.ranges[0][0], True
+        case Part.ROWS:
+            return (need.ranges[0][0], True) if need.ranges else (need.names[0], False)
         case _:
             return meta_key(need.timeline), False
 
