@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import random
+from typing import Any
 from unittest import mock
 
 import msgspec
@@ -16,6 +17,7 @@ from timetier.cluster.messages import DELETE, OK, PUT, STALE, pack_i64
 from timetier.cluster.replica.state.row_kinds import ITEM, LOG, META
 from timetier.cluster.replica.state.rows import TimelineMeta, log_entry, meta_key, prefix_end, rows_prefix
 from timetier.cluster.replica.state.settings import ReplicaSettings
+from timetier.cluster.replica.upkeep.old_entries import OldEntries
 from timetier.cluster.replica.upkeep.plain_evictions import PlainEvictions
 from timetier.cluster.timelines.request_stamps import stamp_at
 
@@ -99,7 +101,8 @@ def test_a_timeline_that_is_written_after_it_was_read_ahead_keeps_its_version() 
     group, (long, short) = Lone(), TIMELINES[:2]
     for _ in range(2):
         group.write(long, range(2 * SETTINGS.slice_rows))
-    group.write(short, range(1))
+    for _ in range(2):  # it replaces an item, so it needs a visit
+        group.write(short, range(1))
     group.run(2 * KEEP_S)
     group.empty_memory()
     assert group.visit() and not group.meta(short).checked
@@ -108,7 +111,40 @@ def test_a_timeline_that_is_written_after_it_was_read_ahead_keeps_its_version() 
     group.empty_memory()
     while group.visit():
         pass
-    assert (group.meta(short).chosen, group.meta(short).checked) == (3, 1)
+    assert (group.meta(short).chosen, group.meta(short).checked) == (4, 2)
+
+
+def test_checking_many_timelines_at_once_leaves_what_visits_would() -> None:
+    def outcome(seed: int) -> list[tuple[bytes, bytes]]:
+        group, choose, keys, rows = Lone(), random.Random(seed), TIMELINES[:24], list[tuple[bytes, bytes]]()
+        for turn in range(4):
+            for key in keys:
+                kinds = bytes(DELETE if choose.random() < 0.05 else PUT for _ in range(choose.choice([1, 3])))
+                items = [(at, b"", b"") for at in choose.sample(range(60), len(kinds))]
+                assert group.put(0, key, rid(turn + 1), items, kinds=kinds, seen=turn)[0] == OK
+                if choose.random() < 0.2:
+                    group.replica(0).acceptor.promise(group.core.timeline(key), (turn + 1, group.core.life))
+            group.core.engine.commit()
+            group.run(KEEP_S * (2 if turn < 2 else 0.8))  # the last entry is young when the one before is visited
+            if turn != seed:
+                group.empty_memory()
+            while group.visit():
+                pass
+            group.core.save_all_meta()
+            prefixes = [kind + key for kind in (ITEM, LOG, META) for key in keys]
+            rows.extend(row for prefix in prefixes for row in group.core.engine.scan(prefix, prefix_end(prefix)))
+        return rows
+
+    for seed in range(3):
+        with mock.patch.object(OldEntries, "_check_new", return_value=set()), counted_visits() as all_visits:
+            expected = outcome(seed)
+        with counted_visits() as visits:
+            assert outcome(seed) == expected
+        assert visits.call_count < all_visits.call_count
+
+
+def counted_visits() -> Any:
+    return mock.patch.object(OldEntries, "_visit", autospec=True, side_effect=OldEntries._visit)
 
 
 def test_visits_that_read_much_do_not_share_a_slice() -> None:
