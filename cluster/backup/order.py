@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from ..scripting.shares import Site
 from ..sink.settings import SinkSettings
 from .cold_files import RateLimiter, rate_limiter
-from .format import KnownFolder
+from .format import YOUNG_S, KnownFolder
 from .leases import JobLease
 from .target import Target
 
@@ -40,6 +40,12 @@ class BackupOrder:
     name: str
     settings: BackupSettings
     lease: JobLease
+    began_us: int
+
+    @property
+    def ids_since_us(self) -> int:
+        """The time before which a restore needs no request ids: see `RestoreSettings.young_s`."""
+        return self.began_us - int(YOUNG_S * 1e6)
 
     def limiter(self, site: Site) -> RateLimiter:
         """Return the limiter of a share's reads."""

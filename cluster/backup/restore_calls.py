@@ -24,6 +24,7 @@ from ..scripting.view import View
 from ..sink.settings import SinkSettings
 from ..support.backoff import Backoff
 from .erasure_files import DRILL
+from .format import YOUNG_S
 from .link_rewriter import FILE_BYTES
 
 _PAUSE_S = 0.1
@@ -48,7 +49,7 @@ class RestoreSettings:
     waiting_bytes: int = 16 << 20
     max_wait_s: float = 60.0
     request_id_entries: int = defaults.STORAGE_REQUEST_ID_ENTRIES
-    young_s: float = defaults.STORAGE_LOG_KEEP_FOR_S
+    young_s: float = YOUNG_S
     file_bytes: int = FILE_BYTES
     calls: SinkSettings = field(default_factory=lambda: SinkSettings(call_timeout_s=30.0))
     include_erased: bool = False

@@ -1,7 +1,8 @@
 """The states of short timelines in a cut, many in a slice (*pure*); see `dumps.py` and `bulk_reads.py`.
 
-They are exactly those that a dump would read one by one. It still does that for a timeline that is long, has receipts
-or an open entry, or holds a bucket's links. Frozen rows don't change, so what one slice has read holds in the next.
+They are those that a dump would read one by one, but for `Dump.ids_since_us`. It still does that for a timeline that is
+long, has receipts or an open entry, or holds a bucket's links. Frozen rows don't change, so what one slice has read
+holds in the next.
 """
 
 from __future__ import annotations
@@ -9,15 +10,17 @@ from __future__ import annotations
 import hashlib
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence, Set
+from functools import lru_cache
 
 import msgspec
 
 from ...keys import is_system
 from ...messages import FINGERPRINT_BYTES, NO_BALLOT, Dump, TimelineState
+from ...messages.deletion_summary import DeletionSummary
 from ..state.core import Core
 from ..state.past_deletions import summary_to
 from ..state.row_kinds import ITEM, LOG, RECEIPT
-from ..state.rows import decode_records, prefix_end
+from ..state.rows import decode_records, prefix_end, row_head_of
 from ..state.timeline import Timeline
 from .bulk_reads import ShortTimelines, State, VisibleColumns, announce, as_timeline, states_of
 from .slices import Slices
@@ -74,6 +77,7 @@ class ShortStates:
         self._known = known
         self._expect = expect
         self._limit = message.limit_bytes
+        self._since_us = message.ids_since_us
         self._receipts = b"" if message.with_receipts else None
         self._last = message.cursor if message.at >= 0 else b""  # of the batch; first the one that is continued
         self._untried: dict[bytes, State] = {}  # of the batch
@@ -133,9 +137,11 @@ class ShortStates:
         wanted = self._unknown(items, states)
         for key in keys[: max(1, len(items.keys) + items.is_stuck)]:
             del self._untried[key]
-        visible = items.visible(states) if wanted else None
+        if wanted:
+            visible = items.visible(states)
+            wanted = self._with_needed_logs(keys, wanted, states, visible)
         yield
-        while visible and wanted:
+        while wanted:
             logs = yield from self._stored([keys[at] for at, _, _ in wanted], LOG)
             self._complete(logs, wanted, states, visible)
             del wanted[: max(1, len(logs.keys) + logs.is_stuck)]
@@ -164,6 +170,30 @@ class ShortStates:
             start = end
         return wanted
 
+    def _with_needed_logs(
+        self, keys: list[bytes], wanted: list[_Wanted], states: list[State], rows: VisibleColumns
+    ) -> list[_Wanted]:
+        """Give the states whose logs have only old request ids and no deletions, and return the others.
+
+        A visit raises `floor` to each entry that it finds to delete anything (`upkeep/old_entries.py`).
+        """
+        (names, values, starts), others, since_s = rows, [], self._since_us // 1_000_000
+        most_ids = self._core.settings.request_id_entries
+        for one in wanted:
+            at, digest, size = one
+            state, its = states[at], slice(starts[at], starts[at + 1])
+            only_puts = state.checked == state.chosen <= most_ids and state.log_low == 1 and not state.floor
+            may_be_old = only_puts and state.stamp < since_s and size + _HEAD_BYTES < self._limit
+            if may_be_old and max(map(row_head_of, values[its]), default=(0,))[0] < self._since_us:
+                whole = TimelineState(
+                    keys[at], state.chosen, 0, [], 0, False, names[its], values[its], (), digest, state.stamp
+                )
+                whole.deletions, whole.receipts = _summary_of_puts(state.chosen), self._receipts
+                self.found[keys[at]] = whole, size + _HEAD_BYTES
+            else:
+                others.append(one)
+        return others
+
     def _complete(self, logs: ShortTimelines, wanted: list[_Wanted], states: list[State], rows: VisibleColumns) -> None:
         """Give the states of the timelines whose logs were read."""
         (names, values, starts), summaries = rows, self._summaries
@@ -187,3 +217,8 @@ class ShortStates:
             whole.deletions, whole.receipts = summaries[facts], self._receipts
             if (size := size + logs.sizes[number] + _HEAD_BYTES) < self._limit:
                 self.found[key] = whole, size
+
+
+@lru_cache(maxsize=256)
+def _summary_of_puts(version: int) -> bytes:
+    return DeletionSummary(through=version).encode()

@@ -13,12 +13,14 @@ import pytest
 import xxhash
 from clusters.scripted_cluster import QUICK, Pages, ScriptedCluster
 from support import virtual_time
-from timetier.cluster.backup.reader import find_backup
+from timetier.cluster.backup import cut_dump, order
+from timetier.cluster.backup.reader import find_backup, read_part
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.restore_calls import RestoreSettings
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import Corrupt
+from timetier.cluster.gates import Gate
 from timetier.cluster.keys import item_key, timeline_key
 from timetier.cluster.messages import OK, PUT, AskRestored, AskVersions, Write, pack_i64, pack_u32, unpack_i64
 from timetier.cluster.replica.state.row_kinds import ITEM, LOG, META, TASK
@@ -26,7 +28,7 @@ from timetier.cluster.replica.state.rows import TimelineMeta, prefix_end, row_ke
 from timetier.cluster.replica.upkeep import restores
 from timetier.cluster.replica.upkeep.bulk_install import Route
 from timetier.cluster.replica.upkeep.restores import ROWS_PER_SLICE, BucketDigest
-from timetier.cluster.timelines.request_stamps import stamp_at
+from timetier.cluster.timelines.request_stamps import stamp_at, stamp_of
 
 pytestmark = pytest.mark.long
 
@@ -128,6 +130,36 @@ def test_old_ids_cost_no_rows_and_no_retry_is_applied_twice(backup: Any, tmp_pat
             assert {WIPED, SPAN, DELETED} <= set(due.timelines), "their deletions are to be cleaned up"
             assert not {PLAIN, LONG} & set(due.timelines)
             assert (await new.verify()).ok
+
+    virtual_time.run(body())
+
+
+def test_a_backup_leaves_out_old_ids_after_the_upgrade_and_no_retry_is_applied_twice(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def ids_in_backup(cluster: ScriptedCluster, target: Target, name: str) -> list[Any]:
+        report = await take_backup(cluster.view, cluster.client, target, name)
+        assert report.timelines_reused == (name == "again")
+        return [state.request_ids for state in read_part(target, find_backup(target, name).parts[0], BUCKETS)]
+
+    async def body() -> None:
+        young, gated, target = (Target.of(str(tmp_path / name)) for name in ("young", "gated", "old"))
+        async with ScriptedCluster(tmp_path / "a") as old:
+            assert await write(old, RETRIED, FIRST_ATTEMPT) == (OK, 1)
+            await asyncio.sleep(1)
+            for service in old.storage.values():
+                service._require_replica().old_entries.hurry()  # as when the entry is old
+            await asyncio.sleep(10)
+            assert await ids_in_backup(old, young, "one") == [[(1, [FIRST_ATTEMPT])]]
+            monkeypatch.setattr(order, "YOUNG_S", ALL_OLD.young_s)
+            assert await ids_in_backup(old, target, "one") == await ids_in_backup(old, target, "again") == [[]]
+            monkeypatch.setattr(cut_dump, "WITHOUT_OLD_IDS", Gate(old.topology.cluster_version + 1))
+            assert await ids_in_backup(old, gated, "one") == [[(1, [FIRST_ATTEMPT])]]
+        async with ScriptedCluster(tmp_path / "b", name="b") as new:
+            await restore(new, target, ALL_OLD)
+            assert core_of(new).read_only(RETRIED).forgotten == stamp_of(FIRST_ATTEMPT)
+            assert (await write(new, RETRIED, FIRST_ATTEMPT))[0] != OK
+            assert (await write(new, RETRIED, stamp_at(time.time() + 5) + b"a new call"))[0] == OK
 
     virtual_time.run(body())
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pyarrow as pa
 import pytest
 from msgspec import structs
@@ -64,9 +66,9 @@ def test_files_of_different_parts_are_refused() -> None:
 
 
 def test_only_old_ids_are_left_out_and_their_greatest_stamp_stays() -> None:
-    def restored(ids: list[bytes], version: int = 1, written_s: int = 50, more: bool = False) -> tuple[bool, int]:
+    def restored(ids: list[bytes], version: int = 1, written_s: int = 50, more: bool = False, **fields: Any) -> Any:
         rows = [item_key(1) + (1).to_bytes(8)], [encode_row(written_s * 10**6, PUT, b"")]
-        state = TimelineState(STATE.timeline, version, 0, [(version, ids)], 0, more, *rows)
+        state = TimelineState(STATE.timeline, version, 0, [(version, ids)], 0, more, *rows, **fields)
         _, found = decode_part(*encode_part([STATE, state]), "part", 64, 100 * 10**6)
         assert found.request_ids in ([], state.request_ids)
         return bool(found.request_ids), found.forgotten
@@ -78,3 +80,4 @@ def test_only_old_ids_are_left_out_and_their_greatest_stamp_stays() -> None:
     kept = True, LAST_STAMP
     assert restored([young]) == restored([old], written_s=100) == restored([old], more=True) == kept
     assert restored([keyed, *listed_aliases([keyed])]) == kept
+    assert restored([keyed, *listed_aliases([keyed])], receipts=b"") == (False, 0), "it has its receipts anyway"

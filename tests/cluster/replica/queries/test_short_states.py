@@ -25,7 +25,7 @@ from timetier.cluster.replica.state.rows import log_key, meta_key, rows_prefix
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 from timetier.cluster.timelines.deleted_spans import span_key
-from timetier.cluster.timelines.request_stamps import KEYED
+from timetier.cluster.timelines.request_stamps import KEYED, stamp_at
 
 _ALL = (timeline_key(table, b"%d" % owner, BUCKETS) for owner in range(10_000) for table in (b"t", b"other"))
 KEYS = sorted(islice((key for key in _ALL if bucket_of(key) in (3, 4)), 40))
@@ -54,7 +54,8 @@ def write(group: ReplicaGroup, random: Random, key: bytes, *, only_puts: bool = 
     times = random.sample(range(30), random.choice([1, 1, 1, 3, 14]) if kind == PUT and not only_puts else 1)
     size = 20 if only_puts else random.choice([0, 5, 60, 60, 60, 60, 3_500]) * (kind == PUT)
     items = [(at, random.choice([b"", b"\0id"]), random.randbytes(size)) for at in times]
-    request_id = (KEYED if not only_puts and random.random() < 0.05 else b"id") + random.randbytes(14)
+    stamp = stamp_at(group.now + random.choice([1, 1, 1, 9]))  # the client's clock may be ahead
+    request_id = (KEYED + bytes(4) if not only_puts and random.random() < 0.05 else stamp) + random.randbytes(10)
     seen = group.replica(0).core.read_only(key).chosen
     message = write_message(key, request_id, items, seen=seen, kinds=bytes([kind]) * len(items))
     if kind in (ERASE, WIPE):
@@ -78,13 +79,15 @@ def fill_plainly(group: ReplicaGroup) -> None:
     group.replica(0).core.save_all_meta()
 
 
-def dump_all(cut: FrozenReplica, keys: list[bytes], limit: int, known: bytes | None) -> list[TimelineState]:
-    message, states = Dump(keys[0], limit, known=known, with_receipts=True), []
+def dump_all(
+    cut: FrozenReplica, keys: list[bytes], limit: int, known: bytes | None, since_us: int = 0
+) -> list[TimelineState]:
+    message, states = Dump(keys[0], limit, known=known, with_receipts=True, ids_since_us=since_us), []
     while message.cursor:
         answer, _ = in_one_slice(cut.dump(DumpCut("cut", message, [key for key in keys if key >= message.cursor])))
         states += answer.states
         at = answer.states[-1].version if answer.row_cursor else -1
-        message = Dump(answer.cursor, limit, at, answer.row_cursor, known, with_receipts=True)
+        message = Dump(answer.cursor, limit, at, answer.row_cursor, known, with_receipts=True, ids_since_us=since_us)
     return states
 
 
@@ -103,10 +106,13 @@ def no_state(*_: object) -> Slices[None]:
 @pytest.mark.parametrize("seed", range(4))
 def test_states_in_bulk_equal_single_ones(group: ReplicaGroup, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     random = Random(seed)
+    for key in KEYS[::5]:
+        write(group, random, key, only_puts=True)
     for key in random.choices(KEYS, k=60):
         write(group, random, key)
     group.run(5)  # these entries are visited, and lose rows and records
-    for key in random.choices(KEYS, k=40) + [KEYS[7]] * 10:
+    since_us = group.replica(0).core.wall_us()
+    for key in random.choices(KEYS, k=25) + [KEYS[7]] * 10:
         write(group, random, key)
     group.replica(0).core.save_all_meta()
     for key in random.choices(KEYS, k=6):  # their meta rows lag
@@ -125,11 +131,19 @@ def test_states_in_bulk_equal_single_ones(group: ReplicaGroup, monkeypatch: pyte
     assert [state.version for state in whole] == versions
     assert len(opens) < len(singles) < len(keys) - 5
     assert list(decode_part(*encode_part(whole), "part", BUCKETS)) == [without_fingerprint(one) for one in whole]
+    for time_us in (since_us - 5_500_000, since_us, since_us + 60_000_000):
+        without_old = dump_all(cut, keys, 1 << 20, b"", time_us)
+        assert restored(without_old, time_us) == restored(whole, time_us)
+    assert sum(not state.request_ids for state in without_old) > sum(not state.request_ids for state in whole)
     some = b"".join(state.fingerprint for state in whole[::2])
     ways = [(1 << 20, None), (1 << 20, b""), (1 << 20, some), (600, b"")]
     in_bulk = [dump_all(cut, keys, *way) for way in ways]
     monkeypatch.setattr(short_states.ShortStates, "read", no_state)
     assert in_bulk == [dump_all(cut, keys, *way) for way in ways]
+
+
+def restored(states: list[TimelineState], since_us: int) -> list[TimelineState]:
+    return list(decode_part(*encode_part(states), "part", BUCKETS, since_us))
 
 
 def without_fingerprint(state: TimelineState) -> TimelineState:
