@@ -50,7 +50,8 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
 class _RealTimeLoop(asyncio.SelectorEventLoop):
     """asyncio's loop, with a clock that tests of an application don't stop (see `monkey_patches.py`)."""
 
-    time = staticmethod(monotonic)  # without a frame of Python: each message reads it several times
+    def time(self) -> float:
+        return monotonic()  # freezegun knows the package by this frame
 
 
 class _Soon(msgspec.Struct, eq=False):
