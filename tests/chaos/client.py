@@ -25,6 +25,7 @@ import timetier
 
 from ..simulation.histories.history import Recorder, Refused
 from .balancer import Balancer
+from .blocking import sometimes_blocking
 from .calls import Calls
 from .notices import Notices
 from .outcomes import excusing_lost_files
@@ -141,8 +142,9 @@ async def run(task: Task, ended: threading.Event, tell: Callable[[Progress], Non
             _address(task, summary) as address,
             await _connect(lambda: timetier.connect_async(**address)) as store,
             _scenarios(task, address, summary) as unfinished,
+            _table(task, address, store) as table,
         ):
-            table, over_http = store.table(TABLE), bool(task.gateways)
+            over_http = bool(task.gateways)
             work = Workload(table, recorder, task.client, random, task.started_at, timings.note, over_http)
 
             def report(under_way: int) -> None:
@@ -167,6 +169,18 @@ async def _address(task: Task, summary: Summary) -> AsyncIterator[dict[str, Any]
     async with balancer.serving() as url:
         yield {"address": url, "token": task.token}
     summary.requests = dict(balancer.counts)
+
+
+@contextlib.asynccontextmanager
+async def _table(task: Task, address: dict[str, Any], store: timetier.AsyncStore) -> AsyncIterator[timetier.AsyncTable]:
+    """Yield the table of the workload. Without a gateway, blocking callers make some of its calls."""
+    if task.gateways:
+        yield store.table(TABLE)
+        return
+    blocking = await _connect(lambda: asyncio.to_thread(timetier.connect, **address))
+    random = Random(f"{task.seed} {task.client} blocking")
+    async with sometimes_blocking(store.table(TABLE), blocking, 2 * AT_ONCE, random) as table:
+        yield table
 
 
 @contextlib.asynccontextmanager
