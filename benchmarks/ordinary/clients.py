@@ -153,8 +153,8 @@ def _config(folder: Path) -> Config:
 
 def _connect(folder: Path, open_async: Callable[[Path, Config], AsyncStore] = open_store) -> timetier.Store:
     async def connect() -> AsyncStore:
-        store: Any = open_async(folder, _config(folder))
-        store.place = partial(_connect_shared, folder)  # what `timetier.connect()` provides for pickles
+        store = open_async(folder, _config(folder))
+        vars(store)["place"] = partial(_connect_shared, folder)  # what `timetier.connect()` provides for pickles
         return store
 
     return timetier.Store.open(connect)

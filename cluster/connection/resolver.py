@@ -121,7 +121,7 @@ for _name, _method in inspect.getmembers(AsyncTable, inspect.iscoroutinefunction
 class ResolvedStore(Resolver):
     """A resolver that passes for the `AsyncStore` that is current. Its connections live on the loop that made it."""
 
-    has_short_calls = True
+    _has_short_calls = AsyncStore._has_short_calls
 
     def __init__(self) -> None:
         self._own_loop = asyncio.get_running_loop()

@@ -1,7 +1,7 @@
 """Coroutines that begin in the thread of a blocking caller, and move to their event loop when they need it.
 
-A task can continue a coroutine that is suspended. So moving takes no more than to suspend, by `to_loop`. Until then a
-coroutine must use nothing that belongs to the loop, and a signal handler may raise or call between any two of its steps.
+A task can continue a coroutine that is suspended. So moving takes no more than to suspend, by `to_loop`. Until then it
+must use nothing that belongs to the loop, and a signal handler may raise or call between any two of its steps.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ from timetier.cluster.client.typed.codec import codec_of
 from timetier.cluster.keys import MAX_VALUE_BYTES, split_timeline
 from timetier.cluster.messages import Write
 from timetier.cluster.transport import reads_and_writes
-from timetier.cluster.transport.write_requests import aliases_in
+from timetier.cluster.transport.write_requests import options_in
 
 pytestmark = pytest.mark.long
 
@@ -458,8 +458,12 @@ def test_a_retry_across_the_upgrade_counts_once(
 ) -> None:
     """Clients of cluster version 2 send no aliases, and their receipts outlast an upgrade with an outage."""
 
+    def without_aliases(*arguments: Any) -> tuple[Any, ...]:
+        *first, _, units = options_in(*arguments)
+        return *first, [], units
+
     def set_version(version: int) -> None:
-        monkeypatch.setattr(reads_and_writes, "aliases_in", aliases_in if version > 2 else lambda *_: [])
+        monkeypatch.setattr(reads_and_writes, "options_in", options_in if version > 2 else without_aliases)
 
     arguments = Given(*TIMES["dates"], VALUES[Order](MEMBERS[::-1]))
     served.reset(1_000)
