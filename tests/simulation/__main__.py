@@ -98,6 +98,9 @@ COVERAGE = (
     "adoptions",
     "lives of the earlier release",
     "finished upgrades",
+    "table scans",
+    "lists of owners",
+    "scans across the finish of an upgrade",
 )
 """Counters of the services that show whether rare events occurred."""
 

@@ -187,6 +187,23 @@ def indexer(seed: int) -> Plan:
     return replace(plan, shape=replace(plan.shape, has_indexer=True, log_keep_s=keep_s))
 
 
+def scans(seed: int) -> Plan:
+    """Plans in which items sink and expire, replicas fall behind and buckets move; clients scan and list the table."""
+    planners: list[Planner] = [_doubted_writes, datasets, retention, transfers, moves, erasures, sinks]
+    plan = planners[seed % len(planners)](seed)
+    return replace(plan, shape=replace(plan.shape, has_scanners=True))
+
+
+def _doubted_writes(seed: int) -> Plan:
+    """Writes and new horizons follow one another closely, and replicas hear late that either was chosen."""
+    random = stream(seed, "doubted writes")
+    shape = replace(_plain(seed, random), cold_after_us=200_000, window_us=300_000, retention_us=300_000, clients=6)
+    shape = replace(shape, duration_s=2.0)
+    faults = _split_views(random, shape, [0.0, 0.01, 0.02], [])
+    faults += [Fault(0, 0.2 + number * 0.3, "sink") for number in range(6)]
+    return Plan(seed, shape, _operations(random, shape, 80, {"append": 1}), _numbered(faults))
+
+
 def turns(seed: int) -> Plan:
     """Three owners write faster than slow handlers answer, and three only once. See `workloads/turns.py`."""
     random, kind = stream(seed, "turns"), ("slow", "poison", "moves")[seed % 3]
@@ -553,7 +570,7 @@ def all_with_a_wrong_clock(seed: int) -> Plan:
 def upgrades(seed: int) -> Plan:
     """A general plan, with its faults, in which some nodes are upgraded and go back, and then all are upgraded.
 
-    Every fourth run stops halfway, and so comes to rest with both releases.
+    Every fourth run stops halfway, and so comes to rest with both releases. In every third one the table is scanned.
     """
     plan, random = make_plan(seed), stream(seed, "upgrades")
     shape = plan.shape
@@ -572,7 +589,7 @@ def upgrades(seed: int) -> Plan:
         for index, (kind, node) in enumerate(steps)
     ]
     faults = [fault for fault in plan.faults if fault.kind != "backup"]  # a cut also asks nodes that can't take part
-    return replace(plan, shape=replace(shape, upgrades=True), faults=[*faults, *rolling])
+    return replace(plan, shape=replace(shape, upgrades=True, has_scanners=seed % 3 == 2), faults=[*faults, *rolling])
 
 
 def time_bounds(seed: int) -> Plan:
@@ -1443,6 +1460,7 @@ PLANS: dict[str, Planner] = {
     "keys": keys,
     "reused keys": reused_keys,
     "indexer": indexer,
+    "scans": scans,
     "consumers": consumers,
     "absent workers": absent_workers,
     "held keys": held_keys,

@@ -93,6 +93,7 @@ class Shape:
     kills_copies: bool = False  # each rejoin begins with files, and both sides crash at its steps
     has_disk_caches: bool = False  # and each single read has others beside it, through the same store
     has_indexer: bool = False  # a client follows the changes of the table
+    has_scanners: bool = False  # see `workloads/scanner.py`
     has_consumers: bool = False  # see `workloads/consumers.py`
     turns: str = ""  # see `workloads/turns.py`
     count_items: int = 10_000  # of one read for `keep_last`

@@ -48,6 +48,7 @@ from .trace import TraceLog
 from .workloads.consumers import IN_ORDER, create_group, tighten_consumers
 from .workloads.large_values import LargeValueUsers, shrink_parts
 from .workloads.loss_operator import LossOperator
+from .workloads.scanner import tighten_scans
 from .workloads.twin import contest
 from .workloads.watchers import tighten
 from .workloads.workload import Workload
@@ -156,6 +157,8 @@ def run_plan(
             patches.setattr(table_changes, "PAGE_TIMELINES", 2)
         else:  # nobody needs the journal's rows to get old, so they are trimmed within a run
             patches.setattr(Journal, "_old_enough", lambda journal: journal._last)
+        if plan.shape.has_scanners:
+            tighten_scans(patches, has_earlier=plan.shape.upgrades)
         if plan.shape.upgrades:
             patches.setattr(earlier_release.module("carriers.base"), "_begun", set())
             patches.setattr(earlier_release.module("replica.state.journal").Journal, "_old_enough", Journal._old_enough)

@@ -227,6 +227,25 @@ BUGS = [
         [Edit("visible_rows", "if block.horizon > block.oldest:", "if False:")],
         plans="datasets",
     ),
+    # ---- scans of a table, and its owners
+    Bug(
+        "doubt lowers a listed version",
+        "a timeline that a replica is unsure of is listed with a version that has all acknowledged writes, too",
+        [Edit("_judge", "default=None)", "default=reported[0] if floor.is_doubted else None)")],
+        plans="scans",
+    ),
+    Bug(
+        "owners by the counting replica alone",
+        "the figures of a replica count only if the others list no later version",
+        [Edit("_agreed", "for other in answers[1:]:", "for other in []:")],
+        plans="scans",
+    ),
+    Bug(
+        "replaced rows read in bulk",
+        "rows are taken as they are stored only if no item has two",
+        [Edit("ShortTimelines._not_as_stored", "bytes(map(eq, items, items[1:]))", "bytes(len(items) - 1)")],
+        plans="scans",
+    ),
     # ---- the disk cache, changes in proofs, and deferred reads
     Bug(
         "page from the disk not proven",

@@ -29,6 +29,7 @@ from .consumers import SimConsumers
 from .gateways import TwoGateways
 from .indexer import SimIndexer
 from .jobs import Jobs
+from .scanner import start_scanners
 from .session import Session
 from .turns import FairConsumers
 from .watchers import SimWatcher, watch_all
@@ -89,6 +90,8 @@ class Workload:
             self.watchers += watch_all(self._world)
         if self._world.plan.shape.has_indexer:
             self.watchers.append(SimIndexer(self._world))
+        if self._world.plan.shape.has_scanners:
+            start_scanners(self._world, self.jobs)
         if self._world.plan.shape.has_consumers:
             self.consumers = (FairConsumers if self._world.plan.shape.turns else SimConsumers)(self._world)
             self.lag.start()
