@@ -28,8 +28,8 @@ _MAX_SCANNED = 4  # times the batch size: number of queued reads examined for on
 class ReadLimits:
     """Limits of a cache node's lanes.
 
-    `batch_reads`: maximum number of reads of the fast lane in one version check. `fetch_reads`: the same for a fetch
-    from the storage tier. `fetched_bytes`: memory for all fetches and block reads in progress; it limits their
+    `batch_reads`: maximum number of reads of the fast lane in one version check. `fetch_reads`: of timelines in a
+    fetch from the storage tier. `fetched_bytes`: memory for all fetches and block reads in progress; it limits their
     number. `stall_s`: a batch that takes longer no longer delays the next one. `block_reads`: concurrent reads from
     the cold nodes, over all pages.
     """
@@ -67,7 +67,7 @@ class ReadLane:
 
     A batch that takes longer than `stall_s` (a replica is paused, say) no longer delays the next one, as long as
     fewer than `max_batches` are in progress. `one_per_timeline`: a timeline is in one batch at a time, so that reads
-    that arrive during a fetch can use its result.
+    that arrive during a fetch can use its result, and `batch_reads` counts timelines.
     """
 
     def __init__(
@@ -136,15 +136,20 @@ class ReadLane:
             return [queue.popleft() for _ in range(min(self._batch_reads, len(queue)))]
         batch: list[Read] = []
         skipped: list[Read] = []
+        timelines: set[bytes] = set()
         items = 0
         for _ in range(min(self._batch_reads * _MAX_SCANNED, len(queue))):
             read = queue.popleft()
             if read.timeline in self._busy:
                 skipped.append(read)
                 continue
+            timelines.add(read.timeline)
+            if len(timelines) > self._batch_reads:
+                skipped.append(read)
+                break
             batch.append(read)
             items += read.limit
-            if len(batch) == self._batch_reads or items >= MAX_FETCH_ITEMS:
+            if items >= MAX_FETCH_ITEMS:
                 break
         queue.extendleft(reversed(skipped))
         return batch

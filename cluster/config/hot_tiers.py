@@ -246,7 +246,7 @@ class CacheConfig(Section):
         default=defaults.CACHE_FETCH_READS,
         ge=1,
         le=10_000,
-        description="maximum reads per fetch from the storage tier; these need rows or blocks",
+        description="maximum timelines per fetch from the storage tier; these need rows or blocks",
     )
     max_fetched_mb: StrictInt = Field(
         default=defaults.CACHE_MAX_FETCHED_MB,

@@ -179,7 +179,10 @@ class Topology(msgspec.Struct, frozen=True):
 
     def prefix_of(self, group: int) -> ObjectPrefix | None:
         """Return a cold group's prefix in an object store, or None if the group uses disks or does not exist."""
-        return next((placement.prefix for placement in self.cold_placements if group in placement.numbers), None)
+        for placement in self.cold_placements:
+            if group in placement.numbers:
+                return placement.prefix
+        return None
 
     @property
     def cold_change(self) -> str:

@@ -97,6 +97,11 @@ class BucketSummaries:
         self.moving.update(self.stale)
         self._set_horizon_hash()
 
+    @property
+    def has_horizons(self) -> bool:
+        """Whether any summary in `known` has a horizon."""
+        return bool(self._horizons)
+
     def horizon_moved(self, bucket: int) -> None:
         """Record that a horizon of the bucket may change: pages that were proven current may hold expired items."""
         self.moving.add(bucket)

@@ -214,6 +214,23 @@ def test_one_fetch_at_a_time_per_timeline_serves_all_that_wait_for_it() -> None:
     virtual_time.run(main())
 
 
+def test_scattered_reads_of_a_timeline_share_one_fetch() -> None:
+    async def main() -> None:
+        node = Node(limits=ReadLimits(fetch_reads=4))
+        timelines = [key_of(f"owner-{number}") for number in range(12)]
+        for timeline in timelines:
+            node.world.put(timeline, 1, timeline)
+        keys = [item_key(timestamp) for timestamp in range(3) for _ in timelines]
+        reply = await node.service.handle(ReadItems(1, timelines * 3, keys, 2000))
+        assert isinstance(reply, FoundItems)
+        assert [item and item.value for item in travelled(reply).items] == [None] * 12 + timelines + [None] * 12
+        assert node.service.counters.totals["batches"] == 3
+        assert sum(len(set(check.timelines)) for check in node.sent(Check)) == len(timelines)
+        await node.service.stop()
+
+    virtual_time.run(main())
+
+
 def test_a_full_queue_refuses_with_a_hint_and_serves_again_afterwards() -> None:
     async def main() -> None:
         node = Node(max_queued_requests=10)
