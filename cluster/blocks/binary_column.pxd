@@ -11,4 +11,6 @@ cdef class BinaryColumn:
     cpdef list part(self, Py_ssize_t first, Py_ssize_t last)
     @cython.locals(high=Py_ssize_t, middle=Py_ssize_t)
     cpdef Py_ssize_t place_of(self, bytes wanted, Py_ssize_t low) except -1
+    cpdef bint has_data(self, Py_ssize_t first, Py_ssize_t last) except -1
+    cpdef Py_ssize_t size(self, Py_ssize_t first, Py_ssize_t last) except -1
     cdef bytes _joined(self, Py_ssize_t first, Py_ssize_t last)

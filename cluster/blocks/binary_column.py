@@ -27,6 +27,10 @@ class BinaryColumn:
         """Return whether any of the elements first .. last-1 is not empty."""
         return self._offsets[last] > self._offsets[first]
 
+    def size(self, first: int, last: int) -> int:
+        """Return the bytes of elements first .. last-1."""
+        return self._offsets[last] - self._offsets[first]
+
     def columns(self, first: int, last: int) -> tuple[bytes, bytes]:
         """Return the offsets and the data of elements first .. last-1."""
         return bytes(self._offsets[first : last + 1]), self._joined(first, last)

@@ -6,13 +6,26 @@ from collections.abc import Collection
 
 from ..errors import InvalidRequest
 from ..keys import MAX_BATCH_ITEMS, MIN_ITEM_KEY_BYTES
-from ..messages import DEFERRED, INVALID, OK, WITH_IDS, ReadSpan, ReadSpans, SpanPart, SpanParts, unpack_u32
+from ..messages import (
+    DEFERRED,
+    INVALID,
+    ITEM_COLUMNS,
+    OK,
+    TIME_COLUMN,
+    WITH_IDS,
+    ReadSpan,
+    ReadSpans,
+    SpanPart,
+    SpanParts,
+    unpack_u32,
+)
 from ..timelines.packed_items import array_head
 from .client_reads import ClientRead, checked_count, share_of_answer
-from .lookups import MAX_ANSWER_BYTES, FeedLookup, damages_of, is_page_read, outcome_of, raw
+from .lookups import MAX_ANSWER_BYTES, FeedLookup, answer_bytes, damages_of, is_page_read, outcome_of, raw
 from .pages.page import CachedPage
 from .pages.page_cache import PageCache
 from .pages.page_columns import NO_PAGE
+from .pages.runs import ColumnPart
 from .read_stats import ReadStats
 from .reader.requests import PartAnswer, Read
 
@@ -36,9 +49,11 @@ class _SpanLookup(FeedLookup):
 
 
 class _Spans(ClientRead):
-    """What both requests share. `counted`: by read, whether only a number is wanted, as in `ReadSpans`."""
+    """What both requests share. `counted`: by read, what is wanted instead of items, as in `ReadSpans`."""
 
     def __init__(self, reads: list[Read], counted: bytes, cache: PageCache, *, own: bool) -> None:
+        for read, form in zip(reads, counted, strict=True):
+            read.in_columns = form not in (0, WITH_IDS) and not read.oldest
         self.timelines = [read.timeline for read in reads]
         self.outcomes = bytearray(len(reads))
         self.lookup = _SpanLookup(cache, self.timelines, reads)
@@ -60,8 +75,13 @@ class _Spans(ClientRead):
     def _part(self, index: int) -> SpanPart:
         """Return the response to one read."""
         read, page = self._reads[index], self.lookup.pages[index]
+        form = self._counted[index]
+        is_number = form not in (0, ITEM_COLUMNS, TIME_COLUMN)
         if page is not NO_PAGE:
             part = read.part_of(page)
+        elif isinstance(long := read.answer, ColumnPart):
+            columns = [] if is_number else long.columns(only_times=form == TIME_COLUMN)
+            return SpanPart(OK, long.version, len(long), long.end, [], horizon=long.horizon, columns=columns)
         elif isinstance(read.answer, PartAnswer):
             part = read.answer.page
         elif self.outcomes[index] != OK:
@@ -73,9 +93,9 @@ class _Spans(ClientRead):
         else:
             end = part.low if part.low > read.after else b""
         count = len(part)
-        if self._counted[index] == WITH_IDS:
+        if form == WITH_IDS:
             count = sum([len(key) > MIN_ITEM_KEY_BYTES for key in part.keys])
-        if self._counted[index]:
+        if is_number:
             return SpanPart(OK, part.version, count, end, [], horizon=part.horizon)
         self._sent[index] = part
         return SpanPart(OK, part.version, count, end, raw(array_head(count) + part.packed), horizon=part.horizon)
@@ -94,7 +114,9 @@ class SpanRead(_Spans):
                 f"malformed ReadSpan: limit {limit} (1 to {MAX_BATCH_ITEMS}), from {after!r} to {before!r}"
             )
         read.searches_until = now + SEARCH_SHARE * (deadline - now)
-        super().__init__([read], bytes([WITH_IDS if message.with_ids else message.counted]), cache, own=message.own)
+        form = WITH_IDS if message.with_ids else message.counted
+        form = message.columns if message.columns in (ITEM_COLUMNS, TIME_COLUMN) else form
+        super().__init__([read], bytes([form]), cache, own=message.own)
 
     def answer(self) -> SpanPart:
         return self._part(0)
@@ -118,7 +140,7 @@ class SpansRead(_Spans):
         parts, room = [], MAX_ANSWER_BYTES
         for index, read in enumerate(self._reads):
             part = self._part(index)
-            size = len(self._sent[index].packed) if index in self._sent else 0
+            size = len(self._sent[index].packed) if index in self._sent else answer_bytes(read) if part.columns else 0
             if (part.end and part.count < read.limit) or size > room:
                 self._sent.pop(index, None)
                 part = _without_items(DEFERRED)

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Annotated, ClassVar
+
+from ..gates import Gate
 from ..keys import MIN_TIMESTAMP
 from ..timelines.packed_items import Item
-from .base import Message
+from .base import Message, Part
 from .clients import Damage
+
+SPANS_IN_COLUMNS = Gate(8)
 
 ITEM_BYTES = 300  # memory and JSON of an item, apart from its id and value
 
@@ -35,12 +40,32 @@ class ReadFeed(Message):
 WITH_IDS = 2
 """A value of `ReadSpans.counted`, for `ReadSpan.with_ids`."""
 
+ITEM_COLUMNS: Annotated[int, SPANS_IN_COLUMNS] = 3
+TIME_COLUMN: Annotated[int, SPANS_IN_COLUMNS] = 4
+"""Values of `ReadSpans.counted` and `ReadSpan.columns`: a long part may come as `SpanColumns`, or only their times."""
+
+
+class SpanColumns(Part):
+    """Consecutive items, oldest first. `timestamps`: int64.
+
+    `ids` and `values` are joined. Their offsets are int32, one for each item and one for the end, and count from any
+    number. Offsets are b"" where all elements are empty, or were not requested.
+    """
+
+    gate: ClassVar[Gate] = SPANS_IN_COLUMNS
+
+    timestamps: bytes
+    id_offsets: bytes = b""
+    ids: bytes = b""
+    value_offsets: bytes = b""
+    values: bytes = b""
+
 
 class ReadSpan(Message):
     """Request for items of one timeline with after <= item key < before (b"" = no bound): the newest `limit`.
 
     `oldest`: the oldest ones. `counted`: only their number; `with_ids`: of those among them that have an id. `own`: as
-    in `ReadPages`.
+    in `ReadPages`. `columns`: 0, `ITEM_COLUMNS` or `TIME_COLUMN`.
     """
 
     epoch: int
@@ -53,6 +78,7 @@ class ReadSpan(Message):
     timeout_ms: int
     own: bool = False
     with_ids: bool = False
+    columns: Annotated[int, SPANS_IN_COLUMNS] = 0
 
 
 class SpanPart(Message):
@@ -60,7 +86,8 @@ class SpanPart(Message):
 
     `items`: oldest first, packed by the node. `end`: where to continue, as the next request's `before`, or as its
     `after` if the oldest items were requested; b"" if there are no more. There may be fewer items than requested, even
-    none, and more of them beyond `end`. `horizon`: items with a lower timestamp had expired.
+    none, and more of them beyond `end`. `horizon`: items with a lower timestamp had expired. `columns`: oldest first,
+    in the place of `items`.
     """
 
     outcome: int
@@ -70,6 +97,7 @@ class SpanPart(Message):
     items: list[Item]
     damages: list[Damage] = []
     horizon: int = MIN_TIMESTAMP
+    columns: Annotated[list[SpanColumns], SPANS_IN_COLUMNS] = []
 
 
 class ReadSpans(Message):

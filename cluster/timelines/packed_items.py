@@ -60,6 +60,11 @@ def pack_items(
     return list(map(_encode, zip(timestamps, values, ids, versions, written, strict=True)))
 
 
+def pack_fields(*columns: Sequence[Any]) -> list[bytes]:
+    """Pack items given as a column for each field of `Item`."""
+    return list(map(_encode, zip(*columns, strict=True)))
+
+
 def unpack_items(packed: bytes, count: int) -> list[Item]:
     """Decode `count` consecutive packed items."""
     return _decoder.decode(array_head(count) + packed)

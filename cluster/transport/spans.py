@@ -4,11 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ..errors import TimeTierError
 from ..keys import decode_token, encode_token, item_key
-from ..messages import OK, WITH_IDS, Message, ReadSpan, ReadSpans, SpanPart, SpanParts, pack_u32
+from ..messages import (
+    ITEM_COLUMNS,
+    OK,
+    TIME_COLUMN,
+    WITH_IDS,
+    Message,
+    ReadSpan,
+    ReadSpans,
+    SpanPart,
+    SpanParts,
+    pack_u32,
+)
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..timelines.packed_items import Item
@@ -22,6 +33,7 @@ from .write_requests import picked
 _PAGE_BYTES = 16 << 20  # size of values after which a page may be short of its limit
 _ATTEMPTS = 4  # to get a page with items; an empty one with a token is right too, but of less use
 COUNTED_AT_ONCE = 10_000  # items counted in one step
+NO_LIMIT = 1 << 62  # of a count
 
 
 class TimelineSpan(NamedTuple):
@@ -41,10 +53,28 @@ class TimelineSpan(NamedTuple):
         return self._replace(after=end) if self.oldest else self._replace(before=end)
 
 
+class SpanQueries(ReadQueries):
+    """Queries for pages that also have a lower bound each: `after`, as in `TimelineSpan`."""
+
+    __slots__ = ("after",)
+
+    def __init__(self, pages: ReadQueries, after: list[bytes]) -> None:
+        super().__init__(pages.timelines, pages.keys, pages.limits)
+        self.after = after
+
+    def __getitem__(self, index: Any) -> Any:
+        found = super().__getitem__(index)
+        return SpanQueries(found, self.after[index]) if isinstance(index, slice) else found
+
+    def spans(self) -> list[TimelineSpan]:
+        return list(map(TimelineSpan, self.timelines, self.after, self.keys))
+
+
 class PartRequest(NamedTuple):
     """A request for the first `limit` items of a span that is not empty. `counted`: only for their number.
 
-    If that is `WITH_IDS`, for the number of those that have an id.
+    If that is `WITH_IDS`, for the number of those that have an id. `ITEM_COLUMNS` and `TIME_COLUMN` ask for items, and
+    allow columns in their place.
     """
 
     span: TimelineSpan
@@ -54,15 +84,20 @@ class PartRequest(NamedTuple):
     @property
     def items_sent(self) -> int:
         """What it counts for in the limit of a message."""
-        return 1 if self.counted else self.limit
+        return 1 if self.counted in (True, WITH_IDS) else self.limit
 
 
 def whole_page(span: TimelineSpan, limit: int, first: SpanPart) -> Page | None:
     """Return the page of `read_span`, if its first part has all of it."""
     if first.end and len(first.items) < limit:
         return None
+    return page_of(span, first)
+
+
+def page_of(span: TimelineSpan, first: SpanPart) -> Page:
+    """Return the first part of a span as a page, however short."""
     items = first.items if span.oldest else first.items[::-1]
-    return Page(items, first.version, _token(items, span) if first.end else None)
+    return Page(items, first.version, _token(items, span.beyond(first.end)) if first.end else None)
 
 
 def scan(view: View, span: TimelineSpan, page_items: int, take: Callable[[Item], None]) -> Script[None]:
@@ -89,7 +124,7 @@ def read_span(
             raise results.errors[0]
         return Page([], results.versions[0], None)
     for _ in range(_ATTEMPTS):
-        first = first or (yield from _read_part(view, span, limit, timeout_s))
+        first = first or (yield from read_part(view, span, limit, timeout_s))
         page = yield from _join_parts(view, span, limit, timeout_s, first)
         if page.items or page.next is None:
             break
@@ -108,15 +143,15 @@ def _join_parts(view: View, span: TimelineSpan, limit: int, timeout_s: float, fi
         span = span.beyond(part.end)
         if len(items) >= limit or sum([len(item.value) for item in items]) >= _PAGE_BYTES:
             break
-        part = yield from _read_part(view, span, limit - len(items), timeout_s)
+        part = yield from read_part(view, span, limit - len(items), timeout_s)
     return Page(items, first.version, _token(items, span))
 
 
-def count_span(view: View, span: TimelineSpan, timeout_s: float) -> Script[int]:
-    """Count the items of a span, in steps. Raises the error of a read."""
+def count_span(view: View, span: TimelineSpan, timeout_s: float, limit: int = NO_LIMIT) -> Script[int]:
+    """Count the items of a span, in steps, up to `limit`. Raises the error of a read."""
     count = 0
-    while not span.is_empty:
-        part = yield from _read_part(view, span, COUNTED_AT_ONCE, timeout_s, counted=True)
+    while count < limit and not span.is_empty:
+        part = yield from read_part(view, span, min(limit - count, COUNTED_AT_ONCE), timeout_s, counted=True)
         count += part.count
         if not part.end:
             break
@@ -128,7 +163,7 @@ def version_if_short(view: View, span: TimelineSpan, most: int, timeout_s: float
     """Return a current version at which a span has at most `most` items; None if it has more, or changes meanwhile."""
     version = None
     while True:
-        part = yield from _read_part(view, span, min(most + 1, COUNTED_AT_ONCE), timeout_s, counted=True)
+        part = yield from read_part(view, span, min(most + 1, COUNTED_AT_ONCE), timeout_s, counted=True)
         most -= part.count
         if most < 0 or version not in (None, part.version):
             return None
@@ -156,9 +191,10 @@ def read_parts(view: View, requests: Sequence[PartRequest], timeout_s: float) ->
     return [result if isinstance(result, TimeTierError) else batch.parts[at] for at, result in enumerate(results)]
 
 
-def _read_part(
-    view: View, span: TimelineSpan, limit: int, timeout_s: float, *, counted: bool = False
+def read_part(
+    view: View, span: TimelineSpan, limit: int, timeout_s: float, *, counted: int = False
 ) -> Script[SpanPart]:
+    """Read the first part of one span: see `PartRequest`. Raises the error of the read."""
     (result,) = yield from read_parts(view, [PartRequest(span, limit, counted)], timeout_s)
     if isinstance(result, TimeTierError):
         raise result
@@ -171,7 +207,9 @@ def _message(
     epoch = view.routing.topology.epoch
     if len(indices) == 1:
         (timeline, low, high, is_oldest), limit, count = requests[indices[0]]
-        return ReadSpan(epoch, timeline, low, high, limit, is_oldest, bool(count), timeout_ms, False, count == WITH_IDS)
+        columns = count if count in (ITEM_COLUMNS, TIME_COLUMN) else 0
+        rest = timeout_ms, False, count == WITH_IDS, columns
+        return ReadSpan(epoch, timeline, low, high, limit, is_oldest, bool(count) and not columns, *rest)
     spans, limits, counted = zip(*picked(requests, indices), strict=True)
     timelines, after, before, oldest = map(list, zip(*spans, strict=True))
     return ReadSpans(epoch, timelines, after, before, pack_u32(limits), bytes(oldest), bytes(counted), timeout_ms)

@@ -4,22 +4,28 @@ Rows and links come from one response of one replica, so together they are every
 the response's version. A block is immutable and its file is never rewritten under the same name; it may be read at
 any later time and still belongs to that instant. So hot rows, plus blocks that are read afterwards, are one
 consistent result that needs no further check. (If a file is missing, the link is outdated: then the read restarts.)
+
+In a long range, rows of a block that no other row and no deletion comes near need no merge, and stay in their columns.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from dataclasses import dataclass
+from typing import cast
 
-from ...blocks.block import DecodedBlock
+from ...blocks.block import BlockRun, DecodedBlock
 from ...blocks.visible import visible_end
 from ...keys import timestamp_floor
 from ...messages import PUT, LinkRef
-from ...timelines.deleted_spans import DeletedSpans
+from ...timelines.deleted_spans import DeletedSpans, erases_any
 from ..pages.page import CachedPage, TimelineRows, joined_rows, merge
+from ..pages.runs import ColumnPart, Run, newest_runs, page_of_runs
 
 _CHUNK_ITEMS = 64  # additional rows taken from a block, because some may be hidden
 _MAX_CHUNK_ITEMS = 1_024  # the same, once many rows have turned out to be hidden
+_LONG_ITEMS = 256  # limit from which a range looks for runs
+_MIN_RUN_ITEMS = 16
 HIDDEN_AT_ONCE = 1_024  # hidden rows after which a range pauses: the event loop serves others meanwhile
 
 
@@ -66,7 +72,8 @@ class MergedRange:
 
     `owner`: of the timeline. `limit`: number of visible items wanted, 0 to read no block. Blocks of
     one window overlap in time (they are sorted by owner first), so an item counts only above the edge of every block.
-    Each row is merged once, and the parts of blocks that lie in deleted spans are skipped.
+    Each row is merged once, and the parts of blocks that lie in deleted spans are skipped. `max_bytes`: unless 0, a
+    long range wants no further block once it has so many bytes of values from blocks.
 
     `is_paused`: `needed` has stopped after many hidden rows, and does nothing until `resume` is called.
     """
@@ -84,6 +91,7 @@ class MergedRange:
         wiped: int,
         horizon: int,
         deleted_spans: DeletedSpans = (),
+        max_bytes: int = 0,
     ) -> None:
         self.version = version
         self.before = before
@@ -91,12 +99,16 @@ class MergedRange:
         self._owner = owner
         self._floor = floor
         self._limit = limit
+        self._is_long = limit >= _LONG_ITEMS
+        self._max_bytes = max_bytes
+        self._cold_bytes = 0
         self._wiped = wiped
         self._deleted_spans = deleted_spans
         self._horizon = horizon
         self._hot = _Rows(hot)
         self._cold: list[_Rows] = []
-        self._visible: list[TimelineRows] = []  # merged, newest first
+        self._visible: list[Run] = []  # merged, newest first
+        self._has_runs = False  # of blocks, among these
         self._found = 0  # rows in `_visible`
         self._held = len(hot)  # those, plus the rows that are not merged yet
         self._last_rows = 0  # taken from the last block
@@ -124,7 +136,7 @@ class MergedRange:
             if first.block is None:
                 return self._overlapping(first)
             self.is_paused = self._hidden >= self._pause_at
-            if not self.is_paused:
+            if not self.is_paused and not (self._is_long and self._take_run(first, first.block)):
                 self._pull(first, first.block)
         return []
 
@@ -156,15 +168,69 @@ class MergedRange:
     def add(self, ref: LinkRef, block: DecodedBlock) -> None:
         """Add the block of a needed reference."""
         for source in self._sources:
-            if source.ref == ref:
+            if source.ref.offset == ref.offset and source.ref == ref:
                 source.block = block
+                if self._is_long:  # a link's bounds are those of all owners, so blocks only seem to overlap
+                    first, last = block.places_of(self._owner, self._low, source.edge, 1)
+                    high = BlockRun(block, first, last).newest_key + b"\x00" if first < last else b""
+                    source.edge = high and self._edge(ref, high)
+        if self._is_long:
+            self._sources = [source for source in self._sources if source.edge]
 
     def page(self) -> CachedPage:
         """Return the complete part of the range, from its newer end. Call it when nothing is needed."""
         low = max([self._floor, *[source.edge for source in self._sources]])
         self._merge(low)
-        rows = joined_rows(self._visible)
+        if self._has_runs:
+            return page_of_runs(self._visible, version=self.version, low=low, high=self.before, horizon=self._horizon)
+        rows = joined_rows(cast("list[TimelineRows]", self._visible))
         return CachedPage.of(rows, version=self.version, low=low, high=self.before, horizon=self._horizon)
+
+    def columns(self, after: bytes, limit: int, least: int) -> ColumnPart | None:
+        """Return the newest `limit` items from the key `after` on, in place of a `page`.
+
+        None unless it has more than `least` items, all of that span, and is short only of what `max_bytes` excludes.
+        """
+        low = max([self._floor, *[source.edge for source in self._sources]])
+        self._merge(low)
+        is_whole = low <= max(after, timestamp_floor(self._horizon))
+        if self._found <= least or self._floor < after or not (is_whole or self._found >= min(limit, self._limit)):
+            return None
+        runs, end = newest_runs(self._visible, limit)
+        return ColumnPart(self.version, self._horizon, runs, end or (b"" if is_whole else low))
+
+    def _take_run(self, source: _Source, block: DecodedBlock) -> bool:
+        """Take the next rows of the newest source as they are, if they are visible. Return whether there were any."""
+        if self._held > self._found:
+            self._merge(source.edge)
+        waiting = [part.rows.keys[part.start] for part in (self._hot, *self._cold) if part.start < len(part.rows)]
+        edges = [other.edge for other in self._sources if other is not source]
+        low = max([self._low, *edges, *[key + b"\x00" for key in waiting]])
+        wanted = max(self._limit - self._found, _MIN_RUN_ITEMS)
+        first, last = block.places_of(self._owner, low, source.edge, wanted)
+        if last - first < _MIN_RUN_ITEMS:
+            return False
+        run = BlockRun(block, first, last)
+        least, greatest = run.versions()
+        later_spans = [span for span in self._deleted_spans if span.version >= least]
+        if not self._wiped < least <= greatest <= self.version:
+            return False
+        if later_spans and erases_any(tuple(later_spans), (run.oldest_key, run.newest_key)):
+            return False
+        source.edge = self._edge(source.ref, run.oldest_key if len(run) == wanted else low)
+        if not source.edge:
+            self._sources.remove(source)
+        self._visible.append(run)
+        self._has_runs, self._last_rows = True, len(run)
+        self._found += len(run)
+        self._held += len(run)
+        self._count_bytes(run.value_bytes)
+        return True
+
+    def _count_bytes(self, size: int) -> None:
+        self._cold_bytes += size
+        if 0 < self._max_bytes < self._cold_bytes:
+            self._limit = 1
 
     def _merge(self, low: bytes) -> None:
         """Merge the rows with key >= `low`: no block has further ones."""
@@ -199,3 +265,5 @@ class MergedRange:
             self._last_rows = len(keys)
             self._held += len(keys)
             self._cold.append(_Rows(TimelineRows(keys, bytes((PUT,)) * len(keys), values, versions, written)))
+            if self._is_long:
+                self._count_bytes(sum(map(len, values)))
