@@ -13,6 +13,7 @@ import click
 from .. import __version__
 from ..cluster.carriers.reserved_places import use_reserved_places
 from .commands.adopt import adopt
+from .commands.aggregate import aggregate
 from .commands.backup import backup, restore
 from .commands.bench import bench
 from .commands.changes import config, restart
@@ -46,7 +47,7 @@ from .demo import demo
 _SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Try it": (dev, demo, bench),
     "Run a cluster": (up, down, status, logs, dashboard, config, restart, upgrade, scale, token),
-    "Write and read": (load, export, put, get, timeline, delete, erase),
+    "Write and read": (load, export, put, get, timeline, aggregate, delete, erase),
     "Inspect data and set policies": (tables, owners, changes, consumers, explain, tiers, files, map_command),
     "Maintain data": (sink, backup, restore, verify, repair, scrub, disk, clocks, adopt),
 }

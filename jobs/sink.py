@@ -17,12 +17,12 @@ import click
 from ..actors.client.connection import connect_async
 from ..actors.runtime.ray_internals import own_submission_id
 from ..cluster.carriers.reserved_places import use_reserved_places
-from ..cluster.config.fields import parse_duration
 from ..cluster.connection.cluster_store import ClusterStore
 from ..cluster.connection.sink_run import sink_once
 from ..cluster.errors import ConfigError, TimeTierError, Unavailable
 from ..cluster.logs.writer import start_log, stop_log
 from ..cluster.sink.script import SinkReport
+from ..cluster.support.durations import parse_duration
 from ..cluster.version import why_too_old
 from .time_argument import TIME
 

@@ -14,7 +14,6 @@ from ..cluster.client.loop_thread import LoopThread
 from ..cluster.client.sync_store import Store
 from ..cluster.client.twins import blocking
 from ..cluster.client.types import GatewayAccess
-from ..cluster.config.fields import parse_duration
 from ..cluster.connection.local_connection import LocalClient
 from ..cluster.connection.local_stores import START_S, has_data
 from ..cluster.connection.sink_following import follow_run
@@ -25,6 +24,7 @@ from ..cluster.scripting.clocks import read_clocks
 from ..cluster.scripting.drive import drive
 from ..cluster.status.job_states import ENDED, INTERRUPTED, SUCCEEDED
 from ..cluster.status.sink_runs import SinkResult
+from ..cluster.support.durations import parse_duration
 from ..cluster.support.monkey_patches import refuse_frozen_loop
 from ..cluster.support.public_names import public
 from .clock import HELD_EXPIRY

@@ -30,6 +30,7 @@ USED_BY_TABLES |= {
     "group_calls",
     "is_closed",
 }
+USED_BY_TABLES |= {"read_all_spans", "read_periods"}
 USED_BY_TABLES |= {"read_span", "count_span", "read_feed", "list_owners", "open_watch", "require_direct", "cluster_id"}
 
 

@@ -101,6 +101,31 @@ async def _count(c: Caller, size: int) -> None:
     await c.time(partial(c.hot.count, LONG, since=c.data.long_times[-size]), items=size)
 
 
+@case("Table.count", ITEMS, ALL, "up to a limit")
+async def _count_up_to(c: Caller, size: int) -> None:
+    await c.time(partial(c.hot.count, LONG, limit=size), items=size)
+
+
+async def _chart(c: Caller, table: Any, size: int, fields: list[str]) -> None:
+    await c.time(partial(table.aggregate, LONG, every="day", since=c.data.long_times[-size], fields=fields), items=size)
+
+
+case("Table.aggregate", ITEMS, ALL)(lambda c, size: _chart(c, c.hot, size, []))
+case("Table.aggregate", ITEMS, ALL, "sunk")(lambda c, size: _chart(c, c.sunk, size, []))
+case("TypedTable.aggregate", ITEMS, ALL)(lambda c, size: _chart(c, c.hot, size, ["number"]))
+
+
+@case("TypedTable.aggregate", OWNERS, ALL, "a fleet")
+async def _sums_of_fleet(c: Caller, size: int) -> None:
+    await c.time(partial(c.hot.aggregate, fields=["number"]), lambda: [c.owners(size)], size)
+
+
+@case("Table.timelines", OWNERS, ALL, "since a time")
+async def _timelines_since(c: Caller, size: int) -> None:
+    middle = c.data.long_times[len(c.data.long_times) // 2]
+    await c.time(partial(c.hot.timelines, since=middle), lambda: [c.owners(size)], size)
+
+
 @case("Table.timelines", OWNERS, ALL, typed=True)
 async def _timelines(c: Caller, size: int) -> None:
     await c.time(c.hot.timelines, lambda: [c.owners(size)], size)

@@ -108,6 +108,7 @@ class _Run:
             address, server_pids = start_postgres(folder, stack)
             store = stack.enter_context(contextlib.closing(SqlStore(address)))
             store.create(HOT, self._data.rows(is_typed=False))
+            store.create(TYPED, self._data.rows(is_typed=True), "jsonb")
             store.create(WRITTEN, self._data.rows(is_typed=False))  # so that its plans are those of a large table
             self._measure([Side(POSTGRES, store, partial(SqlStore, address), server_pids())])
 

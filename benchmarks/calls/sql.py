@@ -9,11 +9,13 @@ from typing import Any
 from .data import HOT, SUNK, Row
 
 _NEWEST = (1 << 63) - 1
+_DAY_US = 86_400_000_000
 _PAGE_ITEMS = 1_000
 _UPSERT = "ON CONFLICT (owner, at) DO UPDATE SET value = excluded.value"
 _KEYS = "unnest(%s::text[], %s::bigint[]) AS wanted (owner, at)"
 _NEWEST_OF_EACH = f"""{_KEYS}, LATERAL (
-    SELECT items.at, items.value FROM {{table}} AS items WHERE items.owner = wanted.owner AND items.at < wanted.at
+    SELECT items.at, items.value FROM {{table}} AS items
+    WHERE items.owner = wanted.owner AND items.at < wanted.at AND items.at >= %s
     ORDER BY items.at DESC LIMIT %s
 ) AS newest"""
 _FEED = """
@@ -36,9 +38,9 @@ class SqlStore:
     def table(self, name: str, values: str = "bytes") -> SqlTable:
         return SqlTable(self._connection.cursor(binary=True), HOT if name == SUNK else name)
 
-    def create(self, name: str, rows: Sequence[Row]) -> None:
-        self._connection.execute(f"CREATE TABLE {name} (owner text, at bigint, value bytea, PRIMARY KEY (owner, at))")
-        self.table(name).write(rows)
+    def create(self, name: str, rows: Sequence[Row], kind: str = "bytea") -> None:
+        self._connection.execute(f"CREATE TABLE {name} (owner text, at bigint, value {kind}, PRIMARY KEY (owner, at))")
+        self.table(name).write(rows, kind)
         self._connection.execute(f"VACUUM ANALYZE {name}")
 
     def close(self) -> None:
@@ -74,12 +76,26 @@ class SqlTable:
             yield from rows
             before = rows[-1][0] if len(rows) == _PAGE_ITEMS else 0
 
-    def count(self, owner: str, *, since: int) -> list[Any]:
-        return self._run("SELECT count(*) FROM {table} WHERE owner = %s AND at >= %s", owner, since)
+    def count(self, owner: str, *, since: int = 0, limit: int | None = None) -> list[Any]:
+        rows = "FROM {table} WHERE owner = %s AND at >= %s"
+        if limit is None:
+            return self._run(f"SELECT count(*) {rows}", owner, since)
+        return self._run(f"SELECT count(*) FROM (SELECT {rows} LIMIT %s) AS counted", owner, since, limit)
 
-    def timelines(self, owners: list[str], *, limit: int = 20, before: list[int] | None = None) -> list[Any]:
+    def aggregate(self, owners: str | list[str], *, every: str = "", since: int = 0, fields: Sequence[str] = ()) -> Any:
+        """`every`: "day", or nothing."""
+        numbers = [f"(value -> '{field}')::numeric" for field in fields]
+        figures = [f", count({x}), min({x}), max({x}), sum({x}), (array_agg({x} ORDER BY at DESC))[1]" for x in numbers]
+        return self._run(
+            f"SELECT owner, at / {_DAY_US if every else _NEWEST}, count(*){''.join(figures)} FROM {{table}} "
+            "WHERE owner = ANY(%s) AND at >= %s GROUP BY 1, 2 ORDER BY 1, 2",
+            [owners] if isinstance(owners, str) else owners,
+            since,
+        )
+
+    def timelines(self, owners: list[str], *, limit: int = 20, since: int = 0, before: list[int] | None = None) -> Any:
         bounds = before or [_NEWEST] * len(owners)
-        return self._run(f"SELECT wanted.owner, newest.* FROM {_NEWEST_OF_EACH}", owners, bounds, limit)
+        return self._run(f"SELECT wanted.owner, newest.* FROM {_NEWEST_OF_EACH}", owners, bounds, since, limit)
 
     def feed(self, owners: list[str], *, limit: int = 20) -> list[Any]:
         return self._run(_FEED, owners, limit, limit)
@@ -94,9 +110,9 @@ class SqlTable:
         columns = "unnest(%b::text[], %b::bigint[], %b::bytea[])"
         self._run(f"INSERT INTO {{table}} SELECT * FROM {columns} {_UPSERT}", *_columns(rows))
 
-    def write(self, rows: Sequence[Row]) -> None:
+    def write(self, rows: Sequence[Row], kind: str = "bytea") -> None:
         with self._cursor.copy(f"COPY {self._name} FROM STDIN (FORMAT BINARY)") as copy:
-            copy.set_types(["text", "bigint", "bytea"])
+            copy.set_types(["text", "bigint", kind])
             for row in rows:
                 copy.write_row(row)
 

@@ -43,6 +43,7 @@ from ..transport.columns import item_columns, put_columns, timeline_keys_of
 from ..transport.further_items import ItemOutcomes
 from ..transport.item_refusals import named, refusal_of_request
 from ..transport.read_requests import ReadQueries
+from ..transport.spans import NO_LIMIT
 from ..transport.table_unit import TO_COPY, TableUnit, are_plain
 from ..transport.write_requests import REQUEST_BYTES, PlainPuts, WriteRequest
 from .bounds import Place, lacks_id, time_and_id
@@ -119,6 +120,14 @@ def checked_limit(limit: int) -> int:
     if items > MAX_LIMIT:
         raise TooLarge(f"limit={limit}: a page has at most {MAX_LIMIT} items", limit=MAX_LIMIT)
     return items
+
+
+def checked_count_limit(limit: int | None) -> int:
+    """Return the number at which a count stops. Raises InvalidRequest."""
+    items = NO_LIMIT if limit is None else _as_int(limit)
+    if items is None or items < 1:
+        raise InvalidRequest(f"limit={limit!r}: pass the number at which to stop counting, at least 1")
+    return min(items, NO_LIMIT)
 
 
 def checked_restart_limit(restart_limit: int | None) -> int | None:

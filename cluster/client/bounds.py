@@ -99,6 +99,11 @@ def upper_key(unit: TableUnit, before: Bound | None) -> bytes:
     return key
 
 
+def lower_key(unit: TableUnit, since: Bound | None) -> bytes:
+    """Return the lower end of `span_to_read`."""
+    return span_to_read(unit, since, None, None)[0]
+
+
 def span_to_delete(
     unit: TableUnit, since: Bound | None, after: Bound | None, before: Bound | None
 ) -> tuple[bytes, bytes]:

@@ -17,9 +17,10 @@ from ..keys import Identifier, owner_bytes
 from ..placement.topology import TablePolicy
 from ..support.formatting import text_fields
 from ..transport.changes import Change
+from .aggregates.results import FieldSummary
 from .typed.pydantic_models import dump_model
 
-_TIMESTAMPS = {"timestamp", "end_timestamp", "newest", "expired_before"}
+_TIMESTAMPS = {"timestamp", "end_timestamp", "newest", "expired_before", "start"}
 _IN_TABLE_UNITS = _TIMESTAMPS | {"cold_after", "window", "retention", "idle_after", "max_ahead", "max_behind"}
 
 
@@ -29,6 +30,8 @@ def to_json(result: Any) -> Any:
         return result
     if isinstance(result, Change):
         return _object(_change_fields(result))
+    if isinstance(result, FieldSummary):
+        return result.for_json()
     if isinstance(result, TablePolicy):
         return _object(msgspec.structs.asdict(result))
     if isinstance(result, list | tuple):

@@ -12,8 +12,8 @@ from pydantic import BaseModel
 
 from ..errors import ConfigError
 from ..gates import Gate
+from ..support.durations import parse_duration
 from ..version import CLUSTER_VERSION, OLDEST_CLUSTER_VERSION
-from .fields import parse_duration
 from .model import Config
 from .plain_text import Listener
 from .tables import AGES

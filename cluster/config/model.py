@@ -18,12 +18,13 @@ from ..cold_placement import ColdPlacement
 from ..errors import ConfigError
 from ..placement.address import Address
 from ..placement.topology import FIRST_FORMAT, FORMAT, TablePolicy, Topology
+from ..support.durations import parse_duration
 from ..version import CLUSTER_VERSION
 from . import defaults
 from .backups import BackupConfig
 from .cold_tier import ColdConfig, SinkConfig
 from .connections import ClientConfig, DashboardConfig, NetworkConfig, ZonesConfig
-from .fields import Duration, FullPath, Section, parse_duration
+from .fields import Duration, FullPath, Section
 from .gateway import GatewayConfig
 from .hot_tiers import CacheConfig, CacheRange, StorageConfig
 from .tables import TableConfig, check_table_name

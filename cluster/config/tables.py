@@ -20,8 +20,9 @@ from pydantic import AfterValidator, Field, StrictInt, ValidationInfo, model_val
 
 from ..keys import MAX_TABLE_BYTES, TABLE_NAME
 from ..placement.topology import TablePolicy
+from ..support.durations import parse_duration
 from ..support.formatting import duration
-from .fields import Duration, Section, added_key, parse_duration
+from .fields import Duration, Section, added_key
 
 _UNITS_PER_SECOND = {"s": 1, "ms": 1_000, "us": 1_000_000, "ns": 1_000_000_000}
 UNIT_NAMES = {count: name for name, count in _UNITS_PER_SECOND.items()}

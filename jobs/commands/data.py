@@ -133,12 +133,12 @@ def timeline(
     """
     with cluster.open() as store:
         opened = store.table(table)
-        bounds = _bounds(opened, before=before)
+        bounds = bounds_of(opened, before=before)
         page = opened.timeline(os.fsencode(owner), limit=_PAGE_ITEMS if everything else limit, **bounds)
         if everything:
             page = _rest(opened, os.fsencode(owner), page)
     items = [_item_fields(item) for item in page.items]
-    lines = [f"{item.timestamp}\t{_cell(item.id)}\t{_cell(item.value)}" for item in page.items]
+    lines = [f"{item.timestamp}\t{cell(item.id)}\t{cell(item.value)}" for item in page.items]
     if cluster.as_json or lines:
         show({"version": page.version, "items": items, "next": page.next}, "\n".join(lines), as_json=cluster.as_json)
     if not cluster.as_json:
@@ -186,7 +186,7 @@ def delete(
         )
     with cluster.open() as store:
         opened, name = store.table(table), os.fsencode(owner)
-        bounds = _bounds(opened, since=since, after=after, before=before)
+        bounds = bounds_of(opened, since=since, after=after, before=before)
         if timestamp is None:
             found = store.run(if_quick(opened.asynchronous.count(name, **bounds)))
             if found is None and must_exist:  # there are many, or this raises the cause
@@ -241,11 +241,11 @@ def _item_fields(item: Item) -> dict[str, Any]:
     }
 
 
-def _cell(value: bytes) -> str:
+def cell(value: bytes) -> str:
     return one_line(bytes_text(value).replace("\\", "\\\\"))
 
 
-def _bounds(opened: Table, **given: str | None) -> dict[str, Any]:
+def bounds_of(opened: Table, **given: str | None) -> dict[str, Any]:
     """Parse the options that bound a span. Raises InvalidRequest."""
     from ...cluster.client.table import unit_of
 

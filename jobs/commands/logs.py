@@ -30,7 +30,7 @@ _Read = Callable[[], tuple[list[Event], dict[str, str]]]
 
 def _since(text: str) -> int:
     """Parse a duration before now, or an ISO date or time, into microseconds since 1970."""
-    from ...cluster.config.fields import parse_duration
+    from ...cluster.support.durations import parse_duration
 
     with contextlib.suppress(ValueError, OverflowError):
         return round((time.time() - parse_duration(text)) * 1e6)

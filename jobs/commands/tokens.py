@@ -233,7 +233,8 @@ def _expiry(text: str | None) -> Callable[[], float | None]:
     """Check `--expires`. Returns a function for the time, since a duration counts from when the cluster is reached."""
     if text is None:
         return lambda: None
-    from ...cluster.config.fields import MAX_DURATION_S, parse_duration
+    from ...cluster.config.fields import MAX_DURATION_S
+    from ...cluster.support.durations import parse_duration
 
     try:
         at_ns = iso_ns(text, "expires")
@@ -247,7 +248,8 @@ def _expiry(text: str | None) -> Callable[[], float | None]:
 
 
 def _grace_s(text: str) -> float:
-    from ...cluster.config.fields import MAX_DURATION_S, parse_duration
+    from ...cluster.config.fields import MAX_DURATION_S
+    from ...cluster.support.durations import parse_duration
 
     try:
         grace_s = parse_duration(text)
@@ -262,7 +264,8 @@ def _bound_s(option: str, text: str | None) -> float | None:
     """Return the seconds of `--max-ahead` or `--max-behind`; None for no bound."""
     if text is None or text == _ANY:
         return None
-    from ...cluster.config.fields import MAX_DURATION_S, parse_duration
+    from ...cluster.config.fields import MAX_DURATION_S
+    from ...cluster.support.durations import parse_duration
 
     try:
         bound_s = parse_duration(text)

@@ -109,6 +109,8 @@ def _translated(value: Any, package: str) -> Any:
         key = other(str(value))
         vars(key).update(vars(value))
         return key
+    if kind.__name__ == "Periods":
+        return other([_translated(one, package) for one in value], *vars(value).values())
     if kind.__name__ == "Erasure":
         return other(value, value.kept)
     if kind.__name__ == "Batch" and not isinstance(value, tuple):

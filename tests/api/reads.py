@@ -10,7 +10,8 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
-from timetier import to_json
+from support.plain_periods import BAD, assert_same_periods, plain_number, plain_periods
+from timetier import BadValue, TooLarge, to_json
 from timetier.cluster.admin.explain import MAX_ITEM_BLOCKS
 from timetier.cluster.admin.explanation import BOTH, COLD, LIVE, STORAGE
 from timetier.cluster.errors import InvalidRequest
@@ -77,9 +78,9 @@ class Reads(BadValues):
     def timelines(self, table: str, owners: list[Owner], **options: Any) -> None:
         if self._is_refused_read(table, "timelines", owners, options):
             return
-        before, limit = options.get("before"), options.get("limit", 20)
-        bounds = before if isinstance(before, list) else [before] * len(owners)
-        each = [self._keys(table, owner, {"before": bound}) for owner, bound in zip(owners, bounds, strict=True)]
+        limit, given = options.get("limit", 20), [options.get("since"), options.get("before")]
+        bounds = zip(owners, *[one if isinstance(one, list) else [one] * len(owners) for one in given], strict=True)
+        each = [self._keys(table, owner, {"since": since, "before": before}) for owner, since, before in bounds]
         with self._costs(table, owners, sum(min(limit, len(keys)) for keys in each), limit=limit):
             pages = self._reader(table).timelines(owners, **options)
         for owner, page, keys in zip(owners, pages, each, strict=True):
@@ -96,9 +97,37 @@ class Reads(BadValues):
     def count(self, table: str, owner: Owner, **options: Any) -> None:
         if self._is_refused_read(table, "count", owner, options):
             return
-        expected = len(self._keys(table, owner, options))
-        with self._costs(table, [owner], expected, limit=10_000):
+        expected = len(self._keys(table, owner, options)[: options.get("limit")])
+        with self._costs(table, [owner], expected, limit=options.get("limit", 10_000)):
             assert self.store.table(table).count(owner, **options) == expected
+
+    def aggregate(self, table: str, owners: Any, **options: Any) -> None:
+        """Compare with plain Python. With bad values, a table that does not count them must name one."""
+        if self._is_refused_read(table, "aggregate", owners, options):
+            return
+        names: dict[bytes, Owner] = {}
+        for owner in owners if isinstance(owners, list) else [owners]:
+            names.setdefault(raw(owner), owner)
+        items = {
+            owner: {key: self.model.timeline(table, owner).rows[key].value for key in self._keys(table, owner, options)}
+            for owner in names.values()
+        }
+        asked = {name: options[name] for name in ("every", "zone", "fields") if name in options}
+        expected = plain_periods(items, self.model.policy(table).per_second, **asked)
+        try:
+            with self._costs(table, list(items), 2 * sum(map(len, items.values())), pages=2, limit=10_000):
+                found = self.store.table(table, bad_values="return").aggregate(owners, **options)
+        except TooLarge:
+            assert "every" in options and "before" in options and {"since", "after"} & options.keys()
+            return
+        assert_same_periods(found, expected)
+        assert len(json.loads(json.dumps(to_json(found)))) == len(expected)
+        if any(summary.bad for period in expected for summary in period.fields.values()):
+            with pytest.raises(BadValue) as caught:
+                self.store.table(table).aggregate(owners, **options)
+            bad = caught.value
+            assert items[bad.owner][bad.timestamp, bad.id] == bad.value
+            assert any(plain_number(bad.value, field) is BAD for field in options["fields"])
 
     def feed(self, table: str, owners: list[Owner], pages: int = 1, **options: Any) -> None:
         """Read some pages, each from the `next` of the one before."""

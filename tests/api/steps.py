@@ -51,7 +51,8 @@ _VALID: dict[str, dict[str, Any]] = {
     "timeline": {"owner": "a", "since": None, "after": None, "before": None, "limit": 1},
     "iterate": {"owner": "a", "since": None, "after": None, "before": None, "limit_per_page": 1},
     "count": {"owner": "a", "since": None, "after": None, "before": None},
-    "timelines": {"owners": ["a"], "before": None, "limit": 1},
+    "aggregate": {"owners": ["a"], "since": None, "after": None, "before": None, "every": None, "fields": []},
+    "timelines": {"owners": ["a"], "since": None, "before": None, "limit": 1},
     "feed": {"owners": ["a"], "since": None, "after": None, "before": None, "limit": 1},
     "watch": {"owners": ["a"], "after": None},
     "owners": {"prefix": "", "after": None, "limit": 1},
@@ -62,6 +63,8 @@ _BAD: dict[str, list[Any]] = {
     "owner": ["", b"", b"x" * 256, "é" * 128, "\ud800", None, True, 1.0],
     "owners": [[""], ["a", b"x" * 256], ["a"] * 10_001, None],
     "idempotency_key": ["", 1, b"bytes"],
+    "every": [0, -1, 1.5, True, "week", GREATEST + 1],
+    "fields": ["n", [1], ["\ud800"], None],
     "prefix": [b"x" * 256, None, 7],
     "id": [b"x" * 256, True],
     "value": [TOO_LARGE, "text", None],
@@ -255,14 +258,20 @@ class Steps:
     def _read(self) -> Step:
         table, owner, choice = self._table, self._owner, self._random.choice
         limit, pages, oldest = choice(LIMITS), choice([1, 3]), choice([None, True])
-        match choice(["timeline"] * 4 + ["count", "iterate", "get", "get_many", "timelines", "feed", "feed", "spans"]):
+        others = ["count", "aggregate", "iterate", "get", "get_many", "timelines", "feed", "feed", "spans"]
+        match choice(["timeline"] * 4 + others):
+            case "aggregate":
+                every = choice([None, 1, 1_000, GREATEST, *(["day", "month", "1h"] if table != "short" else [])])
+                zone = choice([None, "America/Havana"]) if every in ("day", "month") else None
+                options = {"every": every, "zone": zone, "fields": choice([None, ["n"]]), **self._span()}
+                return step("aggregate", table, self._owners(), **options)
             case "spans":
                 ways = [{"limit": choice(LIMITS), "oldest_first": self._once_in(2), **self._span()} for _ in range(5)]
                 return step("spans_at_once", table, [(self._any_owner(), options) for options in ways])
             case "timeline":
                 return step("timeline", table, owner, pages, limit=limit, oldest_first=oldest, **self._span())
             case "count":
-                return step("count", table, owner, **self._span())
+                return step("count", table, owner, limit=choice([None, None, limit]), **self._span())
             case "iterate":
                 limit = max(limit, len(self._keys()) // 10)
                 return step("iterate", table, owner, limit_per_page=limit, oldest_first=oldest, **self._span())
@@ -274,7 +283,8 @@ class Steps:
             case "timelines":
                 owners = self._owners()
                 before = [self._bound() for _ in owners] if self._once_in(4) else self._span().get("before")
-                return step("timelines", table, owners, limit=limit, before=before)
+                since = [self._bound() for _ in owners] if self._once_in(4) else self._span().get("since")
+                return step("timelines", table, owners, limit=limit, since=since, before=before)
             case _:
                 return step("feed", table, self._owners(), pages, limit=limit, **self._span())
 

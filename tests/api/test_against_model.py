@@ -109,6 +109,7 @@ def test_every_method_has_a_check() -> None:
         "read_item",
         "read_page",
     }
+    inner |= {"read_all_spans", "read_periods"}
     inner |= {"read_span", "count_span", "read_feed", "list_owners", "open_watch", "require_direct"}
     inner |= {"read_with_version", "list_changes", "group_calls", "await_changes", "token_limits"}
     assert methods - set(dir(Checked)) == {"table", "open", "sharing", "run", "begin", *inner}

@@ -244,3 +244,19 @@ def test_the_next_run_finishes_an_acceptance_and_names_a_lost_large_value() -> N
         assert json.loads(run("repair --accept-loss --dry-run --json"))["unmended"] == []
         run("backup copies")
         run("backup copies --verify")
+
+
+def test_aggregate_prints_a_line_for_each_period_whatever_the_names() -> None:
+    with local_in_this_process("data", SMALL) as store:
+        rows = [("2024-03-31T09:00Z", b'{"n": "0.10"}'), ("2024-03-31T10:00Z", b'{"n": 2}'), ("2024-04-02", b"x")]
+        store.table("t").put_many([("a\\b\x1b", *row) for row in rows])
+        line = "aggregate a\\b\x1b nobody --table t --every day --zone Europe/Berlin --field n"
+        assert run(f"{line} --count-bad").splitlines() == [
+            "owner\tstart\tcount\tn_count\tn_min\tn_max\tn_sum\tn_last\tn_bad",
+            "a\\\\b\x1b\t2024-03-31T00:00:00+01:00\t2\t2\t0.10\t2\t2.10\t2\t0",
+            "a\\\\b\x1b\t2024-04-02T00:00:00+02:00\t1\t0\t\t\t\t\t1",
+            "2 periods",
+        ]
+        (period,) = json.loads(run(f"{line} --before 2024-04-01 --json"))["periods"]
+        assert (period["start"], period["fields"]["n"]["sum"]) == (1_711_839_600_000_000, "2.10")
+        assert "timestamp=1712016000000000" in run(line, status=1)

@@ -62,6 +62,8 @@ def page() -> str:
     for kind in classes:
         if kind not in shown:
             parts.append(_entry(_fields(kind), kind))
+            if kind is timetier.Periods:
+                parts += [_entry(_signature("periods", method), method) for method in methods_of(kind)]
             parts += _properties(kind, "key.") if kind is timetier.OnceKey else []
     parts += ["## Errors", "The base class of each is in parentheses."]
     for kind in errors:
@@ -124,6 +126,8 @@ def _properties(kind: type, prefix: str) -> list[str]:
 def _fields(kind: type) -> str:
     if kind is timetier.OnceKey:
         return "OnceKey(key)"
+    if kind is timetier.Periods:
+        return "Periods"
     if kind is timetier.Erasure:
         return "Erasure(erased, kept)"
     defaults = getattr(kind, "_field_defaults", {})

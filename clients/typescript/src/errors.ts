@@ -17,6 +17,7 @@ export const CODES = [
   "too_large",
   "bad_range",
   "key_reused",
+  "bad_value",
   "rate_limited",
   "write_many",
   "corrupt",
@@ -49,8 +50,8 @@ export class TimeTierError extends Error {
   /** Of `expired`: the earliest timestamp that the timeline takes at present. */
   declare expiredBefore?: bigint;
   /**
-   * The item whose time is the reason. `index`: its place in a call of many. In `errors`, an item is at fault itself if
-   * its error has its own index; the others of its timeline have the error of the first such one.
+   * The item whose time or value is the reason. `index`: its place in a call of many. In `errors`, an item is at fault
+   * itself if its error has its own index; the others of its timeline have the error of the first such one.
    */
   declare item?: { owner: string | Uint8Array; timestamp: bigint; id: string | Uint8Array; index?: number };
   declare retryAfterMs?: number;

@@ -2,7 +2,7 @@
 
 import { fromBase64, isBytes, toBase64 } from "./bytes.js";
 
-const TIMESTAMPS = ["timestamp", "newest"];
+const TIMESTAMPS = ["timestamp", "newest", "start"];
 const BASE64 = "Base64";
 
 /** Let `JSON.stringify` take a result. The method is not enumerable, so the result still compares as plain data. */
@@ -23,7 +23,7 @@ function toJSON(this: Record<string, unknown>): object {
     try {
       const value = this[name];
       if (isBytes(value)) return [name + BASE64, toBase64(value)];
-      return [name, TIMESTAMPS.includes(name) ? String(value) : value];
+      return [name, TIMESTAMPS.includes(name) && value !== null ? String(value) : value];
     } catch (error) {
       return ["valueError", String(error)];
     }
@@ -37,10 +37,10 @@ export function fromJSON<T>(plain: unknown): T {
   if (typeof plain !== "object" || plain === null) return plain as T;
   const { valueError, ...others } = plain as Record<string, string>;
   const fields = Object.entries(others).map(([name, value]) => {
-    if (name === "value") return [name, value]; // the application's, whatever fields it has
+    if (name === "value" || name === "fields") return [name, value]; // the application's, whatever names it has
     if (name.endsWith(BASE64)) return [name.slice(0, -BASE64.length), fromBase64(value)];
     if (name === "expires") return [name, new Date(value)];
-    return [name, TIMESTAMPS.includes(name) ? BigInt(value) : fromJSON(value)];
+    return [name, TIMESTAMPS.includes(name) && value !== null ? BigInt(value) : fromJSON(value)];
   });
   const result = withJSON(Object.fromEntries(fields));
   return valueError === undefined ? result : withBadValue(result, new Error(valueError));

@@ -153,12 +153,12 @@ export class Table<V> {
   }
 
   /** Read the newest page of each owner. If some can't be read, the error has the others in `results`. */
-  async timelines(
-    owners: readonly t.Name[],
-    { limit, ...options }: t.CallOptions & { limit?: number } = {},
-  ): Promise<t.Page<V>[]> {
+  async timelines(owners: readonly t.Name[], { limit, since, ...options }: t.PagesOptions = {}): Promise<t.Page<V>[]> {
+    const bounds: readonly unknown[] = Array.isArray(since) ? since : owners.map(() => since);
+    if (bounds.length !== owners.length) throw invalid("since: pass one bound for each owner, or one for all");
+    const asked = owners.map((owner, at) => wire.fieldsOf({ owner, since: bounds[at] }));
     const read = async (done: number) => {
-      const body = { owners: wire.ownersOf(owners.slice(done)), limit };
+      const body = { owners: asked.slice(done), limit };
       return (await this.post<{ pages: wire.Page[] }>("timelines", body, options)).pages.map((page) => ({ page }));
     };
     return readMany(owners.length, read, ({ page }) => wire.pageOf(page!, this.codec));
@@ -183,9 +183,24 @@ export class Table<V> {
     return { items, next: found.next, missing };
   }
 
-  async count(owner: t.Name, options?: t.Span & t.CallOptions): Promise<number> {
+  /** `limit`: stop at that number, as for "99+". */
+  async count(owner: t.Name, options?: t.Span & t.CallOptions & { limit?: number }): Promise<number> {
     const path = `${this.ownerPath}/count`;
     return (await this.transport.call<{ count: number }>("GET", path, { ...options, owner })).count;
+  }
+
+  /** Count items by owner and period, and sum `fields`. Returns the periods with items: by owner, then oldest first. */
+  async aggregate<Field extends string = never>(
+    owners: t.Name | readonly t.Name[],
+    { signal, every, ...options }: t.AggregateOptions<Field> = {},
+  ): Promise<t.Period<Field>[]> {
+    if (typeof every === "number") throw invalid('every: pass text such as "1h", or a bigint in the table\'s unit');
+    const body = { ...wire.fieldsOf({ ...options, every: every?.toString() }), owners: wire.ownersOf([owners].flat()) };
+    const { periods } = await this.post<wire.Periods>("aggregate", body, { signal });
+    return periods.map((one) => {
+      const start = one.start === null ? null : BigInt(one.start);
+      return withJSON({ owner: wire.nameIn(one, "owner"), start, count: one.count, fields: one.fields });
+    });
   }
 
   /** Read which owners have changed since a cursor. `waitMs`: if none has, wait that long for a change. */

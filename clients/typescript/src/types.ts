@@ -83,6 +83,48 @@ export interface PageOptions extends FeedOptions {
   oldestFirst?: boolean;
 }
 
+export interface PagesOptions extends CallOptions {
+  /** The most items of each page. */
+  limit?: number;
+  /** Inclusive: one bound for all owners, or one for each, in their order. */
+  since?: Bound | null | readonly (Bound | null)[];
+}
+
+export interface AggregateOptions<Field extends string = string> extends Span, CallOptions {
+  /**
+   * "day" or "month" in the `zone`; or a duration such as "15m" or "1h", or a bigint in the table's unit, both counted
+   * from 1970 in UTC. Without it each owner has one period.
+   */
+  every?: string | bigint;
+  /** Such as "Europe/Berlin". UTC by default. */
+  zone?: string;
+  /** Keys at the top level of JSON values, with numbers or decimal text. A missing or null one is left out. */
+  fields?: readonly Field[];
+  /** Any other value throws "bad_value", or with "return" is counted in `bad`. */
+  badValues?: "raise" | "return";
+}
+
+/** Text for decimals, and for integers that a number would round. Null if the period has no number in the field. */
+export type Figure = number | string | null;
+
+export interface FieldSummary {
+  count: number;
+  min: Figure;
+  max: Figure;
+  /** Exact, unless the period has a float. */
+  sum: Figure;
+  last: Figure;
+  bad: number;
+}
+
+export interface Period<Field extends string = string> {
+  owner: Name;
+  /** Null without `every`. */
+  start: bigint | null;
+  count: number;
+  fields: Record<Field, FieldSummary>;
+}
+
 export interface IterationOptions extends CallOptions {
   /** How many results each request asks for. */
   pageSize?: number;

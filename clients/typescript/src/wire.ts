@@ -20,6 +20,7 @@ export type Owners = {
   owners: (Bytes<"owner"> & { newest: string; items: number; exact: boolean })[];
   next: string | null;
 };
+export type Periods = { periods: (Bytes<"owner"> & Pick<types.Period, "count" | "fields"> & { start: string | null })[] };
 export type Changes = Omit<types.ChangesPage, "changed"> & { changed: (Bytes<"owner"> & { version: number })[] };
 export type Start = { cluster: string; owners: (Bytes<"owner"> & { after: string })[] };
 export type Change = Item &

@@ -152,6 +152,34 @@ test("mistakes are refused, by the types and without them", async () => {
   assert.equal(await table.count("kept"), 1);
 });
 
+test("aggregates are exact, counts stop, and pages have a lower bound", async () => {
+  const [sales, owner] = [store.table("t", json()), "sales"];
+  const times = ["2024-03-30T23:30Z", "2024-03-31T21:30Z", "2024-03-31T22:30Z"];
+  await sales.putMany(times.map((timestamp) => ({ owner, timestamp, value: { price: "0.10", start: 2 ** 52 } })));
+  const days = await sales.aggregate(owner, { every: "day", zone: "Europe/Berlin", fields: ["price", "start"] });
+  assert.deepEqual(
+    days.map((day) => [day.owner, day.start, day.count, day.fields.price.sum, day.fields.start.sum]),
+    [
+      [owner, 1_711_839_600_000_000n, 2, "0.20", "9007199254740992"],
+      [owner, 1_711_922_400_000_000n, 1, "0.10", 2 ** 52],
+    ],
+  );
+  const whole = await sales.aggregate([owner, "nobody"], { since: times[1]! });
+  assert.deepEqual(whole, [{ owner, start: null, count: 2, fields: {} }]);
+  assert.deepEqual(fromJSON(JSON.parse(JSON.stringify([days, whole]))), [days, whole]);
+  assert.equal(await sales.count(owner, { limit: 2 }), 2);
+  const pages = await sales.timelines([owner, owner], { since: [times[2]!, null] });
+  assert.deepEqual(
+    pages.map((page) => page.items.length),
+    [1, 3],
+  );
+
+  await sales.put(owner, 5n, { price: true });
+  await assert.rejects(() => sales.aggregate(owner, { fields: ["price"] }), { code: "bad_value" });
+  const [counted] = await sales.aggregate(owner, { every: 2n ** 62n, fields: ["price"], badValues: "return" });
+  assert.deepEqual(counted?.fields.price, { count: 3, min: "0.10", max: "0.10", sum: "0.30", last: "0.10", bad: 1 });
+});
+
 test("days add up, and mistaken times are refused", async () => {
   const [table, owner, ms] = [store.table("t"), "days", 1_700_000_000_000n];
   await table.putMany(["2024-01-01", "2024-01-02"].map((day) => ({ owner, timestamp: day, value: day })));

@@ -27,7 +27,13 @@ def codec_of(table: str, values: Any, bad_values: str) -> Codec | None:
     if bad_values not in ("raise", "return"):
         raise InvalidRequest(f"bad_values={bad_values!r}: pass 'raise' or 'return'")
     encoding = encoding_of(values)
+    if encoding is None and bad_values == "return":  # `aggregate` decodes the values of any table
+        encoding = Encoding("bytes", _as_it_is, _as_it_is)
     return None if encoding is None else Codec(table, values, encoding, bad_values)
+
+
+def _as_it_is(value: T) -> T:
+    return value
 
 
 class Codec:

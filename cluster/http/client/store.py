@@ -22,6 +22,8 @@ from ...catalog.table_changes import ChangesPage, bad_cursor
 from ...catalog.table_drop import DroppedTable
 from ...catalog.table_listing import TableFacts
 from ...client import arguments
+from ...client.aggregates.query import AggregateQuery
+from ...client.aggregates.results import FieldSummary, Period, number_from_json
 from ...client.bounds import Place, feed_token
 from ...client.bulk_writes import is_refused_by_proxy
 from ...client.changes import BaseWatch
@@ -37,6 +39,7 @@ from ...client.warned import Warned, pass_on
 from ...client.watch_marks import WatchMark
 from ...consumers.group_calls import GroupCalls, checked_group
 from ...errors import (
+    BadValue,
     Forbidden,
     InvalidRequest,
     OutcomeUnknown,
@@ -58,7 +61,7 @@ from ...keys import (
     table_bytes,
     timestamp_floor,
 )
-from ...messages import APPEND, DELETE, ERASE, PUT, WIPE
+from ...messages import APPEND, DELETE, ERASE, PUT, SPANS_IN_COLUMNS, WIPE
 from ...placement.topology import TablePolicy
 from ...timelines.deleted_spans import span_of
 from ...timelines.packed_items import Item
@@ -67,7 +70,7 @@ from ...transport.item_refusals import refusal_of_request
 from ...transport.keyed_writes import IdempotencyKey
 from ...transport.pages import Page
 from ...transport.read_requests import ItemResults, PageResults, ReadQueries, ReadResults
-from ...transport.spans import TimelineSpan
+from ...transport.spans import NO_LIMIT, SpanQueries, TimelineSpan
 from ...transport.time_limits import Limit, token_limits
 from ...transport.work_attempts import all_in_attempt, one_in_attempt
 from ...transport.write_requests import WriteRequest
@@ -537,17 +540,23 @@ class RemoteStore(TableStore):
         return ReadResults([], await read_in_parts(len(keys), read, _item))
 
     async def read_all_pages(self, queries: ReadQueries) -> PageResults:
-        pairs = zip(queries.timelines, queries.keys, strict=True)
-        owners = [types.PageOf(*_owner(timeline), _before(key)) for timeline, key in pairs]
+        items, versions, tokens = zip(
+            *await self.read_all_spans(SpanQueries(queries, [b""] * len(queries))), strict=True
+        )
+        return ReadResults(list(versions), list(items), bytes(map(bool, tokens)))
+
+    async def read_all_spans(self, queries: SpanQueries) -> list[Page]:
+        owners = [
+            types.PageOf(*_owner(one.timeline), _before(one.before), **_lower(one.after)) for one in queries.spans()
+        ]
         path = _path(split_timeline(queries.timelines[0])[1], "/timelines")
-        per_second = self._unit_of_bounds(queries.timelines[0], *queries.keys)
+        per_second = self._unit_of_bounds(queries.timelines[0], *queries.keys, *queries.after)
 
         async def read(part: slice) -> list[types.Page]:
             body = types.TimelinesBody(owners[part], queries.limits[0])
             return (await self._call_in(per_second, "POST", path, types.Pages, body)).pages
 
-        items, versions, tokens = zip(*await read_in_parts(len(owners), read, _page), strict=True)
-        return ReadResults(list(versions), list(items), bytes(map(bool, tokens)))
+        return await read_in_parts(len(owners), read, _page)
 
     async def read_page(self, timeline: bytes, bound: bytes, limit: int) -> Page:
         return await self.read_span(TimelineSpan(timeline, b"", bound), limit)
@@ -559,10 +568,36 @@ class RemoteStore(TableStore):
             await self._call_in(self._unit_of_bounds(span.timeline, span.after, span.before), "GET", path, types.Page)
         )
 
-    async def count_span(self, span: TimelineSpan) -> int:
-        path = _path_of(span.timeline, "/count", **_lower(span.after), before=_before(span.before))
+    async def count_span(self, span: TimelineSpan, limit: int = NO_LIMIT) -> int:
+        # A gateway of release 0.9 refuses a limit.
+        sent = limit if limit < NO_LIMIT and SPANS_IN_COLUMNS.is_open(self._policies.facts.cluster_version) else UNSET
+        path = _path_of(span.timeline, "/count", **_lower(span.after), before=_before(span.before), limit=sent)
         per_second = self._unit_of_bounds(span.timeline, span.after, span.before)
-        return (await self._call_in(per_second, "GET", path, types.Count)).count
+        return min((await self._call_in(per_second, "GET", path, types.Count)).count, limit)
+
+    async def read_periods(self, query: AggregateQuery) -> list[Period]:
+        timelines = {split_timeline(timeline)[2]: timeline for timeline in query.owners}
+        body = types.AggregateBody(
+            [types.Owner(*split(owner)) for owner in timelines],
+            UNSET if query.every is None else str(query.every),
+            query.zone if isinstance(query.every, str) else UNSET,
+            before=_before(query.before),
+            fields=query.fields,
+            bad_values="return" if query.counts_bad else "raise",
+            **_lower(query.after),
+        )
+        path = _path(query.unit.table.encode(), "/aggregate")
+        try:
+            found = await self._call_in(query.unit.per_second, "POST", path, types.Periods, body)
+        except BadValue as error:  # the gateway only names the item
+            timeline, at = timelines[owner_bytes(error.owner)], {"timestamp": error.timestamp, "id": error.id}
+            (item,) = (await self.read_item(timeline, item_key(error.timestamp, error.id))).items
+            raise BadValue(
+                error.message, owner=query.owners[timeline], value=item.value if item else b"", **at
+            ) from None
+        return [
+            _period(query.owners[timelines[joined("owner", one.owner, one.owner_base64)]], one) for one in found.periods
+        ]
 
     async def read_feed(self, query: FeedQuery) -> MergedItems:
         return await read_feed_in_parts(query, self._read_feed)
@@ -739,6 +774,14 @@ def _item(one: types.Item) -> Item:
 
 def _page(page: types.Page) -> Page:
     return Page(list(map(_item, page.items)), page.version, page.next)
+
+
+def _period(owner: Identifier, one: types.Period) -> Period:
+    fields = {
+        name: FieldSummary(its.count, *map(number_from_json, (its.min, its.max, its.sum, its.last)), its.bad)  # type: ignore[call-arg]
+        for name, its in one.fields.items()
+    }
+    return Period(owner, None if one.start is None else int(one.start), one.count, fields)
 
 
 def _given(**fields: object) -> dict[str, object]:

@@ -14,18 +14,20 @@ from ...client.feeds import FeedQuery, MergedItems
 from ...client.item_conditions import pop_once
 from ...client.table import AsyncTable, unit_of, with_unit
 from ...client.whole_values import PAGE_BYTES, memory_from
+from ...errors import Unavailable
 from ...keys import MAX_VALUE_BYTES
 from ...messages import ITEM_BYTES
 from ...timelines.packed_items import Item
 from ...transport.columns import has_head
 from ...transport.keyed_writes import IdempotencyKey
 from ...transport.pages import Page
-from ...transport.spans import TimelineSpan
+from ...transport.spans import COUNTED_AT_ONCE, TimelineSpan
 from ...transport.write_requests import WriteRequest
 from .limits import Call
 from .requests import Request
 
 _NODE_PAGE_BYTES = 4 << 20  # the most that a node returns for a page, a span or a feed
+_SUMMARY_BYTES = 500  # memory and JSON of a period, and of each of its fields
 _FEED_PAGES = 3  # what a feed with a budget of one page holds at most: see `FeedQuery`
 
 
@@ -64,6 +66,18 @@ async def scan_slot(call: Call, size: int = 0) -> AsyncIterator[None]:
             yield
     finally:
         call.limits.scans.release(call)
+
+
+@contextlib.asynccontextmanager
+async def aggregate_step(call: Call, fields: int, periods: int) -> AsyncIterator[None]:
+    """Charge the `periods` so far, and hold a scan slot for one step only: other scans get their turn in between."""
+    if not call.connection.connected:
+        raise Unavailable("the connection was closed")
+    await call.reserve(periods * (1 + fields) * _SUMMARY_BYTES)
+    async with scan_slot(call, page_bytes(COUNTED_AT_ONCE, PAGE_BYTES + _NODE_PAGE_BYTES)):
+        with memory_from(call.reserve_large):
+            yield
+    call.release_large()
 
 
 def counted_table(request: Request) -> AsyncTable:

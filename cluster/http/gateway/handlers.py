@@ -13,9 +13,11 @@ from aiohttp import web
 from msgspec import UNSET, UnsetType
 
 from ...blocks.link import horizon_key
+from ...client.aggregates.query import checked_query, owners_by_timeline
+from ...client.aggregates.results import Period
 from ...client.arguments import checked_if_version, checked_limit, item_address, item_queries, page_queries, timeline_of
 from ...client.batches import Batch, Operation
-from ...client.bounds import Bound, feed_token, span_to_delete, upper_key
+from ...client.bounds import Bound, feed_token, span_to_delete, span_to_read
 from ...client.idempotency.call_digests import with_digest
 from ...client.owner_erasure import checked_tables, is_numbered, needs_tables, spread_erasures
 from ...client.refused_writes import unless_refused
@@ -49,7 +51,7 @@ from ...transport.item_refusals import named_by_key
 from ...transport.pages import Page, to_pages
 from ...transport.read_requests import ReadQueries
 from ...transport.single_calls import read_stored
-from ...transport.spans import TimelineSpan, version_if_short
+from ...transport.spans import SpanQueries, TimelineSpan, version_if_short
 from ...transport.table_unit import TO_COPY, TO_NAME
 from ...transport.write_requests import WriteRequest
 from ..schema import erasures, json_values, results, types
@@ -57,7 +59,7 @@ from ..schema.idempotency_header import KEY_HEADER, WHOLE_HEADER
 from ..schema.names import joined, split, time_of
 from . import scoped
 from .bodies import write_value
-from .counted_reads import ReadReservation, bytes_of, counted_table, page_bytes, scan_slot
+from .counted_reads import ReadReservation, aggregate_step, bytes_of, counted_table, page_bytes, scan_slot
 from .downloads import item_response
 from .requests import Request
 from .responses import not_modified
@@ -193,8 +195,9 @@ async def _may_have_expired(request: Request) -> bool:
 
 async def count_items(request: Request) -> types.Count:
     """Count the items of a timeline, or only those within the bounds."""
+    limit = request.query.limit or None
     async with scan_slot(request.call):
-        return types.Count(await request.table.count(request.owner, **_span(request.query)))
+        return types.Count(await request.table.count(request.owner, limit=limit, **_span(request.query)))
 
 
 async def put_item(request: Request) -> types.Written:
@@ -432,15 +435,47 @@ async def get_pages(request: Request) -> types.Pages:
     store, table, owners = request.store, request.table, _owners(request, request.body.owners)
     limit = checked_limit(request.body.limit)
     pages = page_queries(table.name.encode(), store.buckets, owners, limit)
-    pages.keys = [upper_key(unit_of(table), _time(one.before)) for one in request.body.owners]
+    spans = [_span_in(request, one) for one in request.body.owners]
+    pages.keys = [before for _, before in spans]
+    if any(after := [low for low, _ in spans]):
+        pages = SpanQueries(pages, after)
 
     async def read(queries: ReadQueries) -> list[Page]:
+        if isinstance(queries, SpanQueries):
+            return await store.read_all_spans(queries, heads=True)
         return to_pages(await store.read_all_pages(queries, heads=True))
 
     found = await _read_many(request, pages, _PIECE_ITEMS // min(limit, _PAGE_ITEMS), read)
     result = types.Pages(list(map(results.page, found)), len(found) < len(owners))
     await _format_values(request, (item for page in result.pages for item in page.items))
     return result
+
+
+async def aggregate(request: Request) -> types.Periods:
+    """Count the items of many timelines by period, and sum fields of their JSON values.
+
+    A result has at most 100,000 periods, divided by the number of fields.
+    """
+    body, table = request.body, request.table
+    names = [split(owner)[0] or owner for owner in _owners(request, body.owners)]
+    query = checked_query(
+        unit_of(table),
+        table.policy.has_times,
+        owners_by_timeline(table.name.encode(), request.store.buckets, names),
+        _span_in(request, body),
+        None if body.every is UNSET else body.every,
+        None if body.zone is UNSET else body.zone,
+        body.fields,
+        counts_bad=body.bad_values == "return",
+    )
+    periods = await request.store.read_periods(query, partial(aggregate_step, request.call, len(query.fields)))
+    return types.Periods(await asyncio.to_thread(lambda: list(map(_period, periods))))
+
+
+def _period(period: Period) -> types.Period:
+    fields = {name: types.FieldSummary(**summary.for_json()) for name, summary in period.fields.items()}
+    start = None if period.start is None else str(period.start)
+    return types.Period(start, period.count, fields, *split(owner_bytes(period.owner)))
 
 
 async def get_feed(request: Request) -> types.Feed:
@@ -626,6 +661,10 @@ def _span(query: types.SpanQuery) -> dict[str, Any]:
         "before": _bound("before", query.before, query.before_id),
         "after": _bound("after", query.after, query.after_id),
     }
+
+
+def _span_in(request: Request, part: types.PageOf | types.AggregateBody) -> tuple[bytes, bytes]:
+    return span_to_read(unit_of(request.table), _time(part.since), _time(part.after), _time(part.before))
 
 
 def _bound(name: str, text: str | UnsetType, item_id: bytes | UnsetType) -> Bound | None:

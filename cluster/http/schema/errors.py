@@ -11,6 +11,7 @@ from typing import Annotated, Any
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from ...errors import (
+    BadValue,
     Corrupt,
     Expired,
     Forbidden,
@@ -74,6 +75,7 @@ CODES: dict[type[TimeTierError], tuple[str, int]] = {
     BadRange: ("bad_range", 416),
     Expired: ("rejected", 422),  # released clients take a code that they don't know for a proxy's
     KeyReused: ("key_reused", 422),
+    BadValue: ("bad_value", 422),
     RateLimited: ("rate_limited", 429),
     WriteManyError: ("write_many", 500),
     Corrupt: ("corrupt", 500),
@@ -105,8 +107,8 @@ class Problem(Struct):
     `expired_before` says that an item is older than its table's retention or horizon, and is the earliest timestamp
     that the timeline takes at present.
 
-    `item` is the item whose time is the reason. In `results`, an element is at fault itself if that has its own
-    `index`; the others of its timeline have the error of the first such one.
+    `item` is the item whose time or value is the reason. In `results`, an element is at fault itself if that has its
+    own `index`; the others of its timeline have the error of the first such one.
     """
 
     code: Annotated[str, Meta(extra_json_schema={"enum": list(_KINDS)})]
@@ -158,6 +160,8 @@ def problem_of(error: TimeTierError) -> Problem:
     if isinstance(error, Rejected) and error.owner is not None:
         names = *split(owner_bytes(error.owner)), *split(error.id or b"")
         fields["item"] = RefusedItem(str(error.timestamp), *names, UNSET if error.index is None else error.index)
+    if isinstance(error, BadValue):
+        fields["item"] = RefusedItem(str(error.timestamp), *split(owner_bytes(error.owner)), *split(error.id))
     message = error.message[:_MESSAGE_CHARS].encode(errors="backslashreplace").decode()
     return Problem(code_of(error)[0], message, **fields)
 

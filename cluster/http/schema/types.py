@@ -97,6 +97,10 @@ class SpanQuery(OwnerQuery):
     since_id: Annotated[bytes, Meta(description="With the time `since`: an item as the bound.")] | UnsetType = UNSET
 
 
+class CountQuery(SpanQuery):
+    limit: Annotated[int, Meta(ge=1, description="Stop counting at this number.")] | UnsetType = UNSET
+
+
 class PageQuery(SpanQuery):
     limit: Limit = 20
     oldest_first: bool = False
@@ -175,9 +179,11 @@ class AppendItem(Owner):
 
 
 class PageOf(Owner):
-    """An owner, and where its page begins."""
+    """An owner, and the bounds of its page."""
 
     before: Bound | UnsetType = UNSET
+    since: Since | UnsetType = UNSET
+    after: Bound | UnsetType = UNSET
 
 
 class PutBody(Strict):
@@ -265,6 +271,26 @@ class FeedBody(Strict):
     after: Bound | UnsetType = UNSET
     since: Since | UnsetType = UNSET
     partial: Partial | UnsetType = UNSET
+
+
+class AggregateBody(Strict):
+    """What to aggregate.
+
+    `every` is `day` or `month` in a `zone` (UTC by default); or a duration such as `15m` or `1h`, or an integer in the
+    table's unit, both counted from 1970 in UTC. Without it each owner has one period.
+
+    `fields` are keys at the top level of values that are JSON objects. They may hold numbers, and decimal text such as
+    "12.50". A missing or null field is left out. Any other value fails the request, unless `bad_values` is `return`.
+    """
+
+    owners: Annotated[list[Owner], MANY]
+    every: Annotated[str, Meta(examples=["1h", "day"])] | UnsetType = UNSET
+    zone: Annotated[str, Meta(examples=["Europe/Berlin"])] | UnsetType = UNSET
+    since: Since | UnsetType = UNSET
+    before: Bound | UnsetType = UNSET
+    after: Bound | UnsetType = UNSET
+    fields: Annotated[list[str], Meta(extra_json_schema={"maxItems": 32})] = []
+    bad_values: Literal["raise", "return"] = "raise"
 
 
 Subject = Annotated[
@@ -487,6 +513,39 @@ class Pages(Struct):
 
 class Count(Struct):
     count: int
+
+
+Figure = Annotated[int | float | str | None, Meta(description="Text for decimals, and for integers from 2^53 on.")]
+
+
+class FieldSummary(Struct, gc=False):
+    """One field in one period: the `count` of its numbers, figures that are null without any, and how many were `bad`.
+
+    A `sum` is exact unless the period has a float.
+    """
+
+    count: int
+    min: Figure
+    max: Figure
+    sum: Figure
+    last: Figure
+    bad: int
+
+
+class Period(Struct, gc=False):
+    """The items of one owner in the period that begins at `start`, which is null without `every`."""
+
+    start: Timestamp | None
+    count: int
+    fields: dict[str, FieldSummary]
+    owner: Text = UNSET
+    owner_base64: Base64 = UNSET
+
+
+class Periods(Struct):
+    """The periods that have items: by owner in the order of the request, and then oldest first."""
+
+    periods: list[Period]
 
 
 class OwnerFacts(Struct):

@@ -90,6 +90,7 @@ def test_no_public_coroutine_holds_up_the_event_loop_of_its_caller(store: Store,
         "read_item",
         "read_page",
     }
+    inner |= {"read_all_spans", "read_periods"}
     inner |= {"read_span", "count_span", "read_feed", "list_owners", "open_watch", "require_direct", "cluster_id"}
     inner |= {"read_with_version", "list_changes", "group_calls", "await_changes", "is_closed"}
     program = Path(__file__).parents[2] / "helpers" / "programs" / "loop_blocking.py"

@@ -49,6 +49,18 @@ def typed_values(context: Context) -> None:
     context.retry(context.store.table(PRIVATE).put, owner, 1, b"\xff")
     expect_error(BadValue, lambda: context.retry(table.get, owner, 1), f"get of bytes as {kind}")
     _past_a_bad_value(context, context.store.table(PRIVATE, values=kind, bad_values="return"), owner, value)
+    _sums(context)
+
+
+def _sums(context: Context) -> None:
+    """Sum a timeline that is long enough to be read in columns, and one of whose values is bad."""
+    table, owner, count = context.store.table(PRIVATE, values="json", bad_values="return"), context.name(), 1_100
+    rows = [(owner, at % TIMESTAMPS, {"n": at if at else True}, str(at)) for at in range(count)]
+    context.retry(table.put_many, rows)
+    (period,) = context.retry(table.aggregate, owner, fields=["n"])
+    found = period.count, period.fields["n"].sum, period.fields["n"].bad
+    expect(found, (count, sum(range(count)), 1), f"sums of {owner}")
+    context.retry(table.delete_timeline, owner)
 
 
 def _past_a_bad_value(context: Context, table: Table[Any], owner: str, value: Callable[[str], Any]) -> None:

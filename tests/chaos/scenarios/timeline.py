@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
@@ -186,6 +187,13 @@ class TableTimeline(Timeline):
         wanted = sum(timestamp >= first for timestamp, _ in self.items)
         expect(self._retry(self._table.count, self.owner, after=first - 1), wanted, f"count of {self.owner}")
         expect(self._retry(self._table.count, self.owner, since=first), wanted, f"count of {self.owner}")
+        expect(self._retry(self._table.count, self.owner, since=first, limit=2), min(wanted, 2), f"2+ of {self.owner}")
+
+    def aggregate(self) -> None:
+        self._used_key()
+        periods = self._retry(self._table.aggregate, ["nobody", self.owner], every=7)
+        wanted = sorted(Counter(timestamp // 7 * 7 for timestamp, _ in self.items).items())
+        expect([(period.start, period.count) for period in periods], wanted, f"periods of {self.owner}")
 
     def mistake_times(self) -> None:
         """Nothing is written, as the versions of later calls show."""
@@ -201,7 +209,10 @@ class TableTimeline(Timeline):
             expect_error(InvalidRequest, call, f"mistaken time in {owner}")
 
     def timelines(self) -> None:
-        self._used_key()
+        first = self._used_key()[0]
+        (page,) = self._retry(self._table.timelines, [self.owner], limit=4, since=first)
+        newer = [item for item in self._newest_first()[:4] if item[0][0] >= first]
+        expect(pairs(page.items), newer, f"timelines of {self.owner} since {first}")
         pages = self._retry(self._table.timelines, ["nobody", self.owner], limit=4)
         wanted = [([], 0), (self._newest_first()[:4], self.version)]
         expect([(pairs(page.items), page.version) for page in pages], wanted, f"timelines of {self.owner}")
@@ -219,7 +230,7 @@ class TableTimeline(Timeline):
         steps: list[Callable[[], None]] = [self.put, self.put_many, self.write, self.append, self.append_many]
         steps += [self.apply, self.pop, self.delete, self.delete_many, self.delete_range, self.delete_timeline]
         steps += [self.break_conditions, self.get, self.get_many, self.count, self.timeline, self.timelines, self.feed]
-        steps += [self.make_mistakes]
+        steps += [self.aggregate, self.make_mistakes]
         steps += [self.mistake_times]
         self._context.random.shuffle(steps)
         return steps

@@ -105,6 +105,8 @@ CALLS = {
     "timeline, sunk": Row(Needs.SUNK, lambda _, t, o: t.timeline(o[0], oldest_first=True)),
     "timelines": Row(Needs.OWNERS, lambda _, t, o: t.timelines(o, limit=1)),
     "timelines, sunk": Row(Needs.SUNK, lambda _, t, o: t.timelines(o, before=SUNK_BEFORE)),
+    "timelines, since": Row(Needs.SUNK, lambda _, t, o: t.timelines(o, since=1)),
+    "aggregate": Row(Needs.SUNK, lambda _, t, o: t.aggregate(o)),
     "count": Row(Needs.SUNK, lambda _, t, o: t.count(o[0])),
     "iterate": Row(Needs.SUNK, lambda _, t, o: _all(t.iterate(o[0]))),
     "feed": Row(Needs.OWNERS, lambda _, t, o: t.feed(o, limit=1)),

@@ -31,6 +31,7 @@ CALLS: dict[str, Callable[[AsyncTable], Awaitable[Any]]] = {
     "delete_many": lambda table: table.delete_many([("a", AT)]),
     "delete_range": lambda table: table.delete_range("a", keep_last=1),
     "delete_timeline": lambda table: table.delete_timeline("a"),
+    "aggregate": lambda table: table.aggregate("a"),
     "explain": lambda table: table.explain("a"),
     "feed": lambda table: table.feed(["a", "b"]),
     "get": lambda table: table.get("a", AT),

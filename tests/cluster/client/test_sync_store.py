@@ -102,6 +102,7 @@ def test_both_faces_have_the_same_methods_arguments_and_docstrings(face: type, t
         "read_item",
         "read_page",
     }
+    inner |= {"read_all_spans", "read_periods"}
     inner |= {"read_span", "count_span", "read_feed", "list_owners", "open_watch", "require_direct", "cluster_id"}
     inner |= {"read_with_version", "list_changes", "group_calls", "await_changes", "is_closed", "token_limits"}
     names = {name for name in dir(twin) if not name.startswith("_")} - inner

@@ -95,6 +95,7 @@ async def main(namespace: str, address: str | None) -> dict[str, float]:
             "timelines": (["ticking", "nobody"],),
             "feed": (["ticking", "nobody"],),
             "count": ("ticking",),
+            "aggregate": ("ticking",),
             "owners": (),
             "changes": (),
             "explain": ("ticking", 1),

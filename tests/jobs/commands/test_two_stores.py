@@ -30,7 +30,7 @@ WITHOUT_STORE = {"dev", "demo", "map"}  # they take no address
 ARGUMENTS = {
     "put": "alice 2024-01-15 x --table ledger",
     "get": "alice 2020-01-15 --table ledger",
-    "timeline": "alice --table ledger",
+    **dict.fromkeys(("timeline", "aggregate"), "alice --table ledger"),
     "delete": "alice 2020-01-15 --table ledger",
     "erase": "alice --yes",
     "load": "in.csv --table ledger --owner who --time when",

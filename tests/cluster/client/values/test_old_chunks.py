@@ -40,6 +40,7 @@ READS = {
     "pop with a key": lambda table, owner: [table.pop(owner, 1, idempotency_key="once")],
     "timeline": lambda table, owner: table.timeline(owner, limit=2).items,
     "timelines": lambda table, owner: table.timelines([owner], limit=1)[0].items,
+    "timelines since": lambda table, owner: table.timelines([owner], limit=1, since=0)[0].items,
     "iterate": lambda table, owner: table.iterate(owner, oldest_first=True, limit_per_page=1),
     "feed": lambda table, owner: table.feed([owner]).items,
     "watch": watched,

@@ -72,6 +72,8 @@ LOADS = {
     "posted feed": Load("postFeed", body=owners("full")),
     "items": Load("getMany", body=KEYS),
     "pages": Load("getPages", body=owners("full")),
+    "bounded pages": Load("getPages", body={"owners": [{"owner": "full", "since": "0"}]}),
+    "aggregate": Load("aggregate", body=owners("full") | {"fields": ["n"], "bad_values": "return"}),
     "pop": Load("popItem", "pop#", clients=90),
     "fan-out": Load("getWatch", query="owner=a", owner="a", clients=600, news=(TEXT,)),
     "large fan-out": Load("postWatch", body=owners("b"), owner="b", news=(TEXT * 8,)),

@@ -84,6 +84,7 @@ CALLS = [
     Call("POST", T + "/delete", "delete", "owner", "", batch("keys", timestamp=AT)),
     Call("POST", T + "/get", "read", "owner", "", batch("keys", timestamp=AT)),
     Call("POST", T + "/timelines", "read", "owner", "", batch("owners")),
+    Call("POST", T + "/aggregate", "read", "owner", "", batch("owners")),
     Call("GET", T + "/feed", "read", "owner", f"owner=OWN&owner={OWNER}"),
     Call("POST", T + "/feed", "read", "owner", "", batch("owners")),
     Call("GET", T + "/watch", "read", "owner", f"owner=OWN&owner={OWNER}"),
