@@ -22,8 +22,10 @@ import hmac
 import os
 from collections.abc import Sequence
 from functools import partial
+from typing import Annotated
 
 from ..errors import InvalidRequest
+from ..gates import Gate
 from .framing import FrameError
 
 MAGIC = b"TTdc"
@@ -32,7 +34,8 @@ NONCE_BYTES = 32
 MIN_SECRET_BYTES = 16
 COMPRESSION_OFFER = b"TT/lz4/1"
 RESERVED = b"TT/own/1"
-SPARE = b"TT/2nd/1"
+SPARE_CONNECTIONS = Gate(8)  # a node of 0.9 would let them keep other clients out
+SPARE: Annotated[bytes, SPARE_CONNECTIONS] = b"TT/2nd/1"
 FULL = b"TT/full/1".ljust(32, b"\0")
 
 _PREFIX = MAGIC + bytes([VERSION])
