@@ -65,10 +65,9 @@ def write(group: ReplicaGroup, random: Random, key: bytes, *, only_puts: bool = 
 
 def cut_of(group: ReplicaGroup) -> FrozenReplica:
     replica = group.replica(0)
-    replica.core.engine.commit()
-    cut = replica.cuts.open["cut"] = FrozenReplica(
-        replica.core, replica.core.engine.freeze(BUCKETS), replica.core.owned
-    )
+    disk: Any = replica.core.engine
+    disk.commit()
+    cut = replica.cuts.open["cut"] = FrozenReplica(replica.core, disk.freeze(BUCKETS), replica.core.owned)
     return cut
 
 
@@ -94,7 +93,12 @@ def dump_all(
 def count_singles(monkeypatch: pytest.MonkeyPatch) -> set[bytes]:
     """Return the timelines that are read one by one from here on."""
     singles, read = set[bytes](), dumps._Piece.read
-    monkeypatch.setattr(dumps._Piece, "read", lambda piece: singles.add(piece._key) or read(piece))
+
+    def counted(piece: dumps._Piece) -> Slices[None]:
+        singles.add(piece._key)
+        return read(piece)
+
+    monkeypatch.setattr(dumps._Piece, "read", counted)
     return singles
 
 
