@@ -60,9 +60,8 @@ class TableFacts(NamedTuple):
 def list_tables(view: View, only: Sequence[str] | None = None) -> Script[list[TableFacts]]:
     """Return all tables by name, or those among `only`, at no cost for the others. Raises Unavailable."""
     stored = yield from _stored_tables(view, with_emptied=False, only=only or ())
-    names = {*_without_parts(stored), *view.routing.topology.tables}
     found = []
-    for name in sorted(names if only is None else names.intersection(only)):
+    for name in _names(view, stored, only):
         size = (yield from _stored_size(view, name, ())) if name in stored else TableSize(0, [0], [0], True)
         if name in stored and parts_table(name) in stored:
             size = _with_parts(size, (yield from _stored_size(view, parts_table(name), ())))
@@ -70,6 +69,16 @@ def list_tables(view: View, only: Sequence[str] | None = None) -> Script[list[Ta
         figures = size.owners, sum(size.items), sum(size.nbytes), size.exact
         found.append(TableFacts(name, topology.policy(name), name in topology.tables, *figures))
     return found
+
+
+def list_names(view: View, only: Sequence[str] | None = None) -> Script[list[str]]:
+    """Return the names of the same tables. Raises Unavailable."""
+    return _names(view, (yield from _stored_tables(view, with_emptied=False, only=only or ())), only)
+
+
+def _names(view: View, stored: set[str], only: Sequence[str] | None) -> list[str]:
+    names = {*_without_parts(stored), *view.routing.topology.tables}
+    return sorted(names if only is None else names.intersection(only))
 
 
 def table_names(view: View) -> Script[set[str]]:
@@ -130,7 +139,14 @@ def _with_parts(size: TableSize, parts: TableSize) -> TableSize:
 
 
 def _stored_size(view: View, table: str, edges: Sequence[int]) -> Script[TableSize]:
+    """Return the size of a table or of its parts. For exact figures a small one needs only a list of versions."""
     raw, buckets = table.encode(), view.routing.topology.buckets
+    found, more = yield from list_timelines(view, raw, b"", bucket_prefix(0), OWNERS_LISTED, only_versions=True)
+    asked = [] if more else sorted({bucket_of(one.timeline) for one in found})
+    sums = _SizeSums(raw, edges, found)
+    scanned = yield from sums.gather(view, asked, ANSWERS)
+    if not (more or sums.left or sums.is_vague) and (sums.with_items or not found):
+        return TableSize(len(sums.with_items), sums.items, sums.nbytes, True)
     owner_buckets: list[int] = []  # bucket of each owner
     listed: list[ListedTimeline] = []
     next_cursor, covered, ends_s = bucket_prefix(0), 0, view.now() + LONGEST_S
@@ -141,8 +157,9 @@ def _stored_size(view: View, table: str, edges: Sequence[int]) -> Script[TableSi
         covered = bucket_of(next_cursor) if next_cursor else buckets
     owner_buckets = [bucket for bucket in owner_buckets if bucket < covered]
     with_owners = sorted(set(owner_buckets))
-    sums = _SizeSums(raw, edges, [] if next_cursor else listed)
-    scanned = yield from sums.gather(view, with_owners, ANSWERS)
+    if next_cursor or with_owners != asked:
+        sums = _SizeSums(raw, edges, [] if next_cursor else listed)
+        scanned = yield from sums.gather(view, with_owners, ANSWERS)
     stands_for = covered * scanned / len(with_owners) if with_owners else covered
     is_whole = not sums.left
     if is_whole and sums.most_items * scanned > UNEVEN * sum(sums.items):
