@@ -27,12 +27,11 @@ from .heads import HEAD_BYTES, is_head
 MAX_ID_BYTES = 224  # of an item with chunks
 MIN_CHUNK_KEY_BYTES = keys.MIN_ITEM_KEY_BYTES + keys.MAX_ID_BYTES
 REFERENCE = b"\x00timetier:large\x00"  # the prefix of a large item's value; on its own, a placeholder for an append
-CHUNK_TAG = b"timetier:"  # in the id of each chunk
 
 REFERENCE_BYTES = len(REFERENCE) + 18
 
 _SIZES = frozenset((HEAD_BYTES, REFERENCE_BYTES, len(REFERENCE)))
-_TAG = re.compile(CHUNK_TAG + rb"([0-9a-f]{2})([0-9a-f]{16})([0-9a-f]{2})([0-9a-f]{2})")
+_TAG = re.compile(rb"timetier:([0-9a-f]{2})([0-9a-f]{16})([0-9a-f]{2})([0-9a-f]{2})")
 _UPLOAD = re.compile(REFERENCE + rb"([0-9a-f]{16})([0-9a-f]{2})")
 
 Place = tuple[int, bytes]  # timestamp and id

@@ -40,6 +40,10 @@ def follow(seed: int, over_http: bool, steps: int) -> None:
         low = random.randrange(first, end)
         api.delete_range(table, "long", since=low, before=low + random.randrange(1, DAY_S) * per_second)
 
+    def expire() -> None:
+        api.pass_days(2)
+        api.sink(table, end)
+
     with checked(Shape(buckets=2, block_rows=random.choice([64, 4_096])), over_http=over_http) as api:
         api.put_many(table, [*rows("long", 2_200), *rows("b", 3), *rows("c", 40), *rows("d", 1)])
         recent = end - 2 * DAY_S * per_second
@@ -49,7 +53,7 @@ def follow(seed: int, over_http: bool, steps: int) -> None:
             lambda: api.put(table, "long", random.randrange(recent, end), b'{"n": 7, "x": "%s"}' % (b"m" * MIB)),
             lambda: api.delete_many(table, [("long", *key) for key in random.sample(api.model.keys(table, "long"), 5)]),
             delete_span,
-            lambda: (api.pass_days(2), api.sink(table, end)),
+            expire,
         ]
         for change in [lambda: None, changes[0], *random.sample(changes, steps)]:
             change()

@@ -80,7 +80,7 @@ def checked_query(
 ) -> AggregateQuery:
     """Raises InvalidRequest, or TooLarge if the bounds alone show that there are too many periods."""
     length = _checked_every(every, unit.per_second, has_times)
-    name = zone.key if isinstance(zone, ZoneInfo) else "UTC" if zone is None or zone is UTC else zone
+    name = zone.key if isinstance(zone, ZoneInfo) else "UTC" if zone in (None, UTC) else zone
     if not isinstance(name, str) or len(name) > _MAX_NAME_CHARS:
         raise _unknown_zone(zone)
     if zone is not None and not isinstance(length, str):

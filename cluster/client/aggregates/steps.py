@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from ...errors import TimeTierError
 from ...keys import decode_token
 from ...messages import ITEM_COLUMNS, SPANS_IN_COLUMNS, TIME_COLUMN, SpanPart
-from ...timelines.chunks import CHUNK_TAG, REFERENCE
+from ...timelines.chunks import REFERENCE
 from ...timelines.heads import MARKER
 from ...transport.columns import has_head
 from ...transport.read_requests import SEND_AGAIN
@@ -109,4 +109,5 @@ def _may_have_large_values(part: SpanPart) -> bool:
     """Return whether a part may have values that are stored elsewhere: see `has_head`."""
     # JSON has neither of the first bytes, and the search for one byte is the quickest.
     marked = (mark[:1] in run.values and mark in run.values for run in part.columns for mark in (MARKER, REFERENCE))
-    return has_head(part.items) or any(marked) or any(CHUNK_TAG in run.ids for run in part.columns)
+    has_chunks = any(b"timetier:" in run.ids for run in part.columns)
+    return has_head(part.items) or any(marked) or has_chunks

@@ -96,7 +96,7 @@ class Summaries:
         older = dict(zip(keys, zip(counts.tolist(), each, strict=True), strict=True))
         for key in older.keys() & self._found.keys():
             (count, summaries), (newer_count, newer) = older[key], self._found[key]
-            older[key] = count + newer_count, list(map(_joined, summaries, newer))
+            older[key] = count + newer_count, tuple(map(_joined, summaries, newer))
         self._found |= older
 
     def _periods_of(self, rows: _Rows) -> tuple[Integers, Sequence[int | None]]:

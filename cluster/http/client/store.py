@@ -15,6 +15,7 @@ from uuid import UUID
 
 import msgspec
 from msgspec import UNSET, UnsetType
+from msgspec.structs import astuple
 
 from ...catalog.change_waits import LONGEST_WAIT_S
 from ...catalog.owner_pages import OwnerFacts, OwnersPage
@@ -777,10 +778,7 @@ def _page(page: types.Page) -> Page:
 
 
 def _period(owner: Identifier, one: types.Period) -> Period:
-    fields = {
-        name: FieldSummary(its.count, *map(number_from_json, (its.min, its.max, its.sum, its.last)), its.bad)  # type: ignore[call-arg]
-        for name, its in one.fields.items()
-    }
+    fields = {name: FieldSummary._make(map(number_from_json, astuple(its))) for name, its in one.fields.items()}
     return Period(owner, None if one.start is None else int(one.start), one.count, fields)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from random import Random
 
 NUMBERS = [
@@ -31,7 +31,7 @@ ODD = [
     *(b'{"a": {"b": 1}}', b'{"a.b": 0.5}', b'{"n": 1, "x": NaN}', b'{"n": 1, "x": Inf}', b'{"n": 1, "x": -NaN}'),
     *(b'{"n": 1, "x": "\\udc00"}', b'{"n": 1, "x": 1e999}', b'{"n": 1, "x": "} null"}'),
 ]
-KINDS = [
+KINDS: list[Callable[[Random], bytes]] = [
     lambda random: b"%d" % random.randrange(-99, 99),
     lambda random: b"%d" % random.randrange(2**62, 2**63),
     lambda random: b"%d" % random.randrange(2**51, 2**52),

@@ -57,7 +57,11 @@ def _start(timestamp: int, per_second: int, every: Any, zone: str) -> int | None
 
 
 def plain_periods(
-    items: dict[Any, dict[tuple[int, bytes], bytes]], per_second: int, every=None, zone="UTC", fields=()
+    items: dict[Any, dict[tuple[int, bytes], bytes]],
+    per_second: int,
+    every: Any = None,
+    zone: str = "UTC",
+    fields: Any = (),
 ) -> list[Period]:
     """`items`: by owner, the values by timestamp and id. Only the sum of a period with a float is a float."""
     periods = []
@@ -87,6 +91,6 @@ def assert_same_periods(found: list[Period], expected: list[Period]) -> None:
         for one, other in zip(period.fields.values(), wanted.fields.values(), strict=True):
             exact = [[None if figure is None else Fraction(figure) for figure in summary] for summary in (one, other)]
             if type(other.sum) is float:  # its rounding depends on the order
-                slack = 1e-12 * other.count * float(max(abs(other.min), abs(other.max)))  # type: ignore[arg-type]
+                slack = 1e-12 * other.count * max(abs(float(edge or 0)) for edge in (other.min, other.max))
                 assert abs(float(exact[0].pop(3) - exact[1].pop(3))) <= slack, (period, wanted)  # type: ignore[operator]
             assert exact[0] == exact[1], (period, wanted)

@@ -14,7 +14,7 @@ from support.json_values import KINDS, ODD, values_of
 from support.plain_periods import assert_same_periods, plain_periods
 from timetier import InvalidRequest, Item, TooLarge
 from timetier.cluster.client.aggregates import summaries
-from timetier.cluster.client.aggregates.json_numbers import columns_of
+from timetier.cluster.client.aggregates.json_numbers import columns_of, object_in
 from timetier.cluster.client.aggregates.query import calendar_period, checked_query
 from timetier.cluster.client.aggregates.summaries import Piece, Summaries
 from timetier.cluster.keys import timestamp_floor
@@ -65,13 +65,18 @@ def test_steps_of_any_size_and_kind_add_up(seed):
 def test_arrow_reads_all_good_values_even_if_they_are_pretty(kind):
     random = Random(1)
     values = [b'{\n "i": 1,\n "n": %s\n}\n' % kind(random) for _ in range(50)] + [b'{"n": null}', b'{\n"i": 2}']
-    integers, numbers = columns_of(pa.array(values), ["i", "n"]) or ()
+    integers, numbers = columns_of(pa.array(values), ["i", "n"]) or []
     assert (integers.type, numbers.null_count) == (pa.int64(), 2)
 
 
 def test_python_looks_only_at_the_values_near_a_bad_one(monkeypatch):
-    seen, decode = [], summaries.object_in
-    monkeypatch.setattr(summaries, "object_in", lambda value: seen.append(value) or decode(value))
+    seen = []
+
+    def noted(value):
+        seen.append(value)
+        return object_in(value)
+
+    monkeypatch.setattr(summaries, "object_in", noted)
     compared({at: b'{"n": 1}' if at != 700 else b"bad" for at in range(2_000)}, fields=["n"])
     assert b"bad" in seen and len(seen) <= 128
 

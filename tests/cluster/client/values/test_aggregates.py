@@ -24,7 +24,7 @@ def test_the_result_goes_into_frames_in_one_call(store: timetier.Store, owner: s
     table.put_many([(owner, "2024-03-31T21:30Z", first), (owner, "2024-03-31T22:30Z", {"price": "0.1", "temp": 2})])
     fields = ["price", "n", "temp", "none"]
     days = table.aggregate([owner, owner.encode(), "nobody"], every="day", zone="Europe/Berlin", fields=fields)
-    assert days[0].fields["price"] == FieldSummary(1, *[Decimal("12.50")] * 4)  # type: ignore[call-arg]
+    assert list(days[0].fields["price"]) == [1, *[Decimal("12.50")] * 4, 0]
     assert type(days[0].fields["n"].sum) is int and timetier.to_json(days)[0]["fields"]["n"]["sum"] == str(2**62 + 1)
     starts = [datetime(2024, *day, tzinfo=ZoneInfo("Europe/Berlin")) for day in [(3, 31), (4, 1)]]
     expected = {"owner": [owner] * 2, "start": starts, "count": [1, 1], "n_sum": [2**62 + 1, None]}
@@ -55,7 +55,7 @@ def test_large_values_count_with_their_fields(store: timetier.Store, owner: str)
     assert [page.items[-1].value["n"] for page in table.timelines([owner, other], since=5, before=7)] == [1_000] * 2
 
 
-def test_a_long_range_and_a_fleet_are_read_in_few_bounded_steps(gateway, owner: str, monkeypatch) -> None:
+def test_a_long_range_and_a_fleet_are_read_in_few_bounded_steps(gateway, owner, monkeypatch):
     table = gateway.tiers.store.table("t")
     fleet = [f"{owner} {number}" for number in range(600)]
     table.write([(owner, at, b'{"n": %d}' % at) for at in range(12_000)] + [(one, 1, b'{"n": 1}') for one in fleet])
