@@ -41,16 +41,23 @@ class Callers:
         """Return the callers of a loop."""
         return cls._by_loop.setdefault(loop, cls())
 
-    def run(self, coroutine: Coroutine[Any, Any, T], finish: Callable[[Coroutine[Any, Any, T]], T]) -> T:
-        """Begin a coroutine in this thread, and return its result. `finish`: runs the rest of it on the loop."""
+    def run(
+        self, coroutine: Coroutine[Any, Any, T], finish: Callable[[Coroutine[Any, Any, T]], T], takes_iterable: bool
+    ) -> T:
+        """Begin a lone call in this thread, and return its result. `finish`: runs the rest of it on the loop.
+
+        In a crowd that only makes threads compete with the loop. But a call that `takes_iterable` always begins here:
+        whether the program's generator may use the store, or a cursor of this thread, must not depend on other threads.
+        """
         threads = self.threads
         try:
             try:
                 threads[coroutine] = threading.get_ident()
                 if len(threads) > 1:
                     self._crowded_until = monotonic() + _CROWDED_S
-                while (wait := coroutine.send(None)) is not None and wait():
-                    pass
+                if takes_iterable or self.is_lone():
+                    while (wait := coroutine.send(None)) is not None and wait():
+                        pass
             except StopIteration as stop:
                 return cast("T", stop.value)
             except BaseException:

@@ -86,6 +86,8 @@ class Codec:
         except BadValue as error:
             bad = BadValue(error.message, **error.fields)  # without the traceback, which would keep the page alive
         except Exception as error:  # a validator of the program's type can raise anything at a value it doesn't expect
+            if self._decodes(item):
+                raise
             bad = bad_value(self._table, owner, item, f"is not {self.encoding.name}: it raises {type(error).__name__}")
         return item._replace(value=bad)
 
@@ -97,8 +99,18 @@ class Codec:
             try:
                 decoded = new(Item, (timestamp, from_bytes(stored), item_id, version, written_us))
             except Exception:
+                if self._decodes(item):
+                    raise
                 decoded = None  # `decode` says what is wrong
             yield decoded or self.decode(owner, item)
+
+    def _decodes(self, item: Any) -> bool:
+        """Try a value again. If that works, the first error was none of the value's, but a signal handler's."""
+        try:
+            self.encoding.from_bytes(item.value)
+        except Exception:
+            return False
+        return True
 
     def decoded(self, owner: Any, found: T) -> T:
         """Decode an item or a page; None and errors stay as they are."""

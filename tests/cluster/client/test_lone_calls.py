@@ -186,8 +186,12 @@ def test_calls_that_overlap_share_messages(start: Start) -> None:
     assert [len(message.timelines) for _, message in nodes.model.log if isinstance(message, ReadPages)][-1] == 4
 
 
-def test_arguments_are_read_in_the_callers_thread_and_may_call_the_store(start: Start) -> None:
+@pytest.mark.parametrize("is_alone", [True, False])
+def test_an_iterable_is_read_in_the_callers_thread_and_may_call_the_store(
+    start: Start, monkeypatch: pytest.MonkeyPatch, is_alone: bool
+) -> None:
     table = warm(start().open())
+    monkeypatch.setattr(callers.Callers, "is_lone", lambda _: is_alone)
     table.put("a", 1, b"copied")
 
     def rows() -> Iterator[tuple[str, int, bytes]]:

@@ -16,7 +16,6 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import cast
 
 import pytest
 import timetier
@@ -27,7 +26,7 @@ from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.sync_store import Store, Table
 from timetier.cluster.client.table import AsyncTable
 from timetier.cluster.errors import InvalidRequest, OutcomeUnknown, Unavailable, VersionConflict
-from timetier.cluster.messages import Message, ReadItems
+from timetier.cluster.messages import Message, ReadItems, Write
 
 
 class World:
@@ -182,7 +181,7 @@ def test_closing_ends_calls_of_other_threads() -> None:
         write = pool.submit(world.moments.put, "alice", 1, b"v")
         read = pool.submit(world.moments.get, "alice", 1)
         assert world.met.wait(10)
-        while cast(AsyncStore, world.store._store)._items.figures()["batches_in_flight"] == 0:
+        while not {Write, ReadItems} <= {type(message) for _, message in list(world.model.log)}:
             assert not read.done()
         world.store.close()
         assert isinstance(write.exception(10), OutcomeUnknown)

@@ -85,8 +85,8 @@ class NoThread(LoopThread):
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         return self._shared.run(coroutine)
 
-    def run_short(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        return Callers.of(self._shared).run(coroutine, self._shared.run)
+    def run_short(self, coroutine: Coroutine[Any, Any, T], takes_iterable: bool) -> T:
+        return Callers.of(self._shared).run(coroutine, self._shared.run, takes_iterable)
 
     def is_current(self) -> bool:
         return False
