@@ -81,7 +81,7 @@ class Client:
             write.request_ids.append(request_id if self.rng.random() < 0.98 else b"short")
             seen.append(max(0, reached - self.rng.choice([0, 0, 0, 0, 1, 12])))
             conditions.append(self.rng.choice([-1, -1, -1, reached, max(0, reached - 1)]))
-            counts.append(self.rng.choice([1, 1, 1, 1, 2]))
+            counts.append(self.rng.choice([1, 1, 1, 1, 2, 4, 5]))
             for _ in range(counts[-1]):
                 kind, value = self.rng.choices(KINDS, [10, 2, 1])[0]
                 item = b"" if kind == WIPE else item_key(self.rng.randrange(30), self.rng.choice(IDS))
@@ -90,6 +90,7 @@ class Client:
                 write.values.append(value * self.rng.randrange(100))
         write.seen, write.if_version, write.counts = pack_i64(seen), pack_i64(conditions), pack_u32(counts)
         write.kinds = bytes(kinds)
+        write.by_item = bytes(count == 2 and self.rng.random() < 0.2 for count in counts)  # which is invalid
         return write
 
     def take(self, write: Write, answer: Message) -> None:
@@ -100,7 +101,7 @@ class Client:
 
 def outcome(seed: int) -> tuple[list[Written], list[dict[bytes, bytes]]]:
     """Answers to a client's batches, and the rows that each replica has afterwards."""
-    group = ScriptedGroup(seed, settings=ReplicaSettings(request_id_entries=8, log_keep_entries=8))
+    group = ScriptedGroup(seed, settings=ReplicaSettings(request_id_entries=8, log_keep_entries=8, entry_items=4))
     client = Client(seed)
     answers = []
     for _ in range(40):
@@ -150,9 +151,9 @@ def test_all_requests_of_a_healthy_batch_go_the_usual_way_unless_it_has_a_new_op
     count = len(client.timelines)
     for entry in range(1, 4):
         ids = [rid(entry * 1_000 + at) for at in range(count)]
-        columns = pack_i64([entry - 1] * count), pack_i64([-1] * count), pack_u32([1] * count)
-        keys, values = [item_key(entry)] * count, [b"v"] * count
-        answer = group.call(0, Write(1, client.timelines, ids, *columns, bytes(count), keys, values, 2000))
+        columns = pack_i64([entry - 1] * count), pack_i64([-1] * count), pack_u32([entry] * count)
+        keys, values = [item_key(at) for at in range(entry)] * count, [b"v"] * entry * count
+        answer = group.call(0, Write(1, client.timelines, ids, *columns, bytes(len(keys)), keys, values, 2000))
         assert isinstance(answer, Written)
         assert set(answer.outcomes) == {OK}
     assert others == [count if has_new_option else 0] * 3
