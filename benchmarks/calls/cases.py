@@ -155,6 +155,7 @@ async def _owners(c: Caller, size: int) -> None:
 
 
 case("Store.tables", ONCE)(lambda c, _: c.time(c.store.tables))  # before the cases that create tables
+case("Store.table_names", ONCE)(lambda c, _: c.time(c.store.table_names))
 
 
 @case("Table.explain", FEW_ITEMS, DIRECT)

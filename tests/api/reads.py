@@ -175,9 +175,11 @@ class Reads(BadValues):
         written = {table for (table, _), timeline in self.model.timelines.items() if timeline.version}
         assert list(found) == sorted(found)
         assert POLICIES.keys() <= found.keys() <= {*POLICIES, *written}
+        names = self.store.table_names()
+        assert names == sorted({*names, *POLICIES}) and set(names) <= {*POLICIES, *written}
         if self._may_lag:
             return
-        assert {table for table in written if self.model.owners(table)} <= found.keys()
+        assert {table for table in written if self.model.owners(table)} <= found.keys() & names
         for table, facts in found.items():
             assert (facts.policy, facts.configured) == (self.model.policy(table), table in POLICIES)
             counts = [len(self.model.items(table, owner)) for owner in self.model.owners(table)]

@@ -55,6 +55,11 @@ export class Store {
     return (await this.transport.call<{ cluster_id: string }>("GET", "/token", { signal })).cluster_id;
   }
 
+  /** Return the names of the token's tables that are configured or have data, sorted. */
+  async tableNames({ signal }: CallOptions = {}): Promise<string[]> {
+    return (await this.transport.call<{ names: string[] }>("GET", "/table-names", { signal })).names;
+  }
+
   /**
    * Delete an owner in all tables, and keep it out of restores and consumer groups. The token must be for all tables.
    * Returns how many items each of the owner's tables had, null where they could not be counted. Repeating it is safe.

@@ -78,6 +78,12 @@ test("an owner is erased in all tables, also a second time", async () => {
   assert.equal(await table.count(owner), 0);
 });
 
+test("the names of the tables are listed", async () => {
+  await table.append("named", "a");
+  const names = await store.tableNames();
+  assert.deepEqual([names.includes("t"), names], [true, [...names].sort()]);
+});
+
 test("an owner that is a number needs tables", async () => {
   await assert.rejects(store.eraseOwner("4242"), { code: "invalid_request" });
   assert.deepEqual(await store.eraseOwner("4242", { tables: "all" }), {});

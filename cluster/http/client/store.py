@@ -205,6 +205,9 @@ class RemoteStore(TableStore):
             for policy in [None if t.policy is None else _policy(t.policy)]
         ]
 
+    async def table_names(self) -> list[str]:
+        return (await self._call("GET", "/v1/table-names", types.TableNames)).names
+
     async def drop_table(
         self,
         name: str,

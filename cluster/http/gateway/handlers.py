@@ -115,6 +115,12 @@ async def list_tables(request: Request) -> types.Tables:
     )
 
 
+async def list_table_names(request: Request) -> types.TableNames:
+    """List only the names of the tables that your token can access, which is many times quicker."""
+    async with scan_slot(request.call):
+        return types.TableNames(await scoped.list_table_names(request.store, request.rights))
+
+
 async def drop_table(request: Request) -> types.DroppedTable:
     """Delete all items of a table.
 

@@ -51,6 +51,7 @@ ROUTES = (
     Route("GET", "/links/{link}", "getLink", None, get_link, bytes, conditional=True),
     Route("DELETE", "/owners/{owner}", "eraseOwner", "delete", h.erase_owner, t.ErasedOwner, query=t.EraseQuery),
     Route("GET", "/tables", "listTables", "list", h.list_tables, t.Tables),
+    Route("GET", "/table-names", "listTableNames", "list", h.list_table_names, t.TableNames),
     Route("DELETE", _TABLE, "dropTable", "delete", h.drop_table, t.DroppedTable),
     Route("GET", _TABLE + "/owners", "listOwners", "list", h.list_owners, t.OwnersPage, query=t.OwnersQuery),
     Route("GET", _TABLE + "/changes", "listChanges", "list", c.list_changes, t.ChangesPage, query=t.ChangesQuery),

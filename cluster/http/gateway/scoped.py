@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, cast
 
 from ...catalog.owner_pages import OwnerFacts, OwnersPage, cursor_of, prefix_bytes, token_of
 from ...catalog.table_drop import DroppedTable
-from ...catalog.table_listing import TableFacts
+from ...catalog.table_listing import TableFacts, list_names
 from ...catalog.table_listing import list_tables as list_named_tables
 from ...client import owner_erasure
 from ...client.arguments import checked_limit, timeline_of
@@ -45,6 +45,14 @@ async def list_tables(store: AsyncStore, rights: Rights) -> list[TableFacts]:
     names = sorted(filter(rights.has_table, {*topology.tables, *rights.tables} - {ALL_TABLES}))
     facts = [TableFacts(name, topology.policy(name), name in topology.tables, 0, 0, 0, False) for name in names]
     return [one for one in facts if one.policy is not None]
+
+
+async def list_table_names(store: AsyncStore, rights: Rights) -> list[str]:
+    """Return the names of the same tables."""
+    rights.require(None, "list")
+    if not rights.has_all_owners:
+        return [one.name for one in await list_tables(store, rights)]  # which reads nothing
+    return await drive(list_names(store.view, None if ALL_TABLES in rights.tables else rights.tables), store.carrier)
 
 
 @contextmanager

@@ -617,6 +617,10 @@ class TableFacts(Struct):
     exact: bool
 
 
+class TableNames(Struct):
+    names: list[str]
+
+
 class Tables(Struct):
     tables: list[TableFacts]
 

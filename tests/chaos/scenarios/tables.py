@@ -44,6 +44,9 @@ def list_and_drop(context: Context) -> None:
     for facts, timeline in zip(owners, timelines, strict=True):
         count = len(timeline.items)
         assert facts.items == count if facts.exact else 0 < facts.items <= count, f"{facts} has {count} items"
+    while table.name not in (names := context.retry(context.store.table_names)):
+        context.pause(1.0)  # see below
+    expect(names, sorted({*names, PRIVATE}), "names of the tables")
     while table.name not in (listed := {facts.name: facts for facts in context.retry(context.store.tables)}):
         context.pause(1.0)  # the list may come from a replica that is still catching up
     expect((listed[table.name].policy, listed[table.name].configured), (table.policy, False), "policy of a table")

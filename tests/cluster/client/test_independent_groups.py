@@ -120,6 +120,7 @@ CALLS = {
     "owners": Row(Needs.ALL_STORAGE, lambda _, t, o: t.owners()),
     "changes": Row(Needs.ALL_STORAGE, lambda _, t, o: _all_changes(t)),
     "tables": Row(Needs.ALL_STORAGE, lambda s, t, o: s.tables()),
+    "table_names": Row(Needs.ALL_STORAGE, lambda s, t, o: s.table_names()),
     "drop_table": Row(Needs.ALL_STORAGE, lambda s, t, o: _drop(s)),
     "erase_owner": Row(Needs.ALL_STORAGE, lambda s, t, o: _erase(s, t)),
     "issue_token": Row(Needs.TOKENS, lambda s, t, o: s.issue_token("ann", verbs=["read"], tables=["t"], owners=o)),

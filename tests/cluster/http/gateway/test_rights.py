@@ -57,6 +57,7 @@ CALLS = [
     Call("POST", "/tokens/-/revoke", "issue", "nothing", "", {"subject": "x"}),
     Call("POST", "/links", "issue read", "owner", "", {"table": TABLE, "owner": OWNER, "timestamp": AT}),
     Call("GET", "/tables", "list", "nothing"),
+    Call("GET", "/table-names", "list", "nothing"),
     Call("DELETE", "/owners/{owner}", "delete", "owner"),
     Call("DELETE", T, "delete", "all"),
     Call("GET", T + "/owners", "list", "table"),

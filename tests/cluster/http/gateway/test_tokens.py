@@ -132,7 +132,7 @@ def test_tokens_move_with_their_bucket_and_are_no_table(tmp_path: Path, monkeypa
             token = await create_token(store, rights())
             await cluster.move(2)
             store.view.update(cluster.topology)
-            assert [one.name for one in await store.tables()] == ["kept", "t", "u"]
+            assert await store.table_names() == ["kept", "t", "u"]
             with pytest.raises(InvalidRequest):
                 await store.drop_table("_timetier")
             await store.drop_table("t")
@@ -172,6 +172,9 @@ def test_listings_and_errors_name_nothing_of_others(tmp_path: Path, monkeypatch:
                 with pytest.raises(Forbidden):
                     await listed(held, prefix)
 
+            for held in (rights(), tenant, rights(tables=("*",)), rights(tables=("*",), owner=b"a")):
+                names = [one.name for one in await scoped.list_tables(store, held)]
+                assert await scoped.list_table_names(store, held) == names
             (whole,) = await scoped.list_tables(store, rights())
             assert whole.name == "t" and whole.owners > 200
             assert await scoped.list_tables(store, tenant) == [("t", POLICY, True, 0, 0, 0, False)]
