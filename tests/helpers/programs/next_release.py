@@ -58,7 +58,7 @@ def _edits(since: int) -> dict[str, dict[str, str]]:
         "transport/reads_and_writes.py": {
             _IMPORTS: "<old>import zlib\n",
             "from ..messages import (": "<old>DEFLATED_VALUES,",
-            "        topology = self.view.routing.topology\n        return Write(\n": """\
+            "        keep_last, by_item, guards, popped, aliases, units = options_in(self.requests, indices)\n": """\
         write = self._plain_message(indices, timeout_ms)
         if DEFLATED_VALUES.is_open(self.view.routing.topology.cluster_version):
             write.values, write.is_deflated = list(map(zlib.compress, write.values)), True
