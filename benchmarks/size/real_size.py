@@ -1,8 +1,9 @@
 """The jobs that read or write a whole replica, by their commands, on Ray, on files outside the page cache.
 
 The cluster has the default configuration. Each owner has written an item a day for 33 days, and the file that is loaded
-has them in time order. The sink takes the oldest day. The restore goes to a single replica: in production each has a
-machine of its own, and all work at once, while three would share this one's cores.
+has them in time order. Replicas check each log entry when it is ten minutes old: `later` is what that leaves for after
+the load, and the other jobs wait for its end. The sink takes the oldest day. The restore goes to a single replica: in
+production each has a machine of its own, and all work at once, while three would share this one's cores.
 """
 
 from __future__ import annotations
@@ -36,12 +37,14 @@ from ..harness.processes import peak_memory_bytes, reset_peak_memory, start_fami
 from ..harness.rejoins import WAIT_S, rejoin
 from ..harness.sink_runs import run_sink, until_evicted
 from .phases import TABLE, Posts
+from .rejoin import until_idle
 
 _OLD, _NEW = "timetier-old", "timetier-new"
 _DAYS, _DAY_US, _BASE_US = 33, 86_400_000_000, 1_700_000_000_000_000
 _STORED_SHARE, _STORED_EXTRA_BYTES = 0.7, 70  # of a value, and for each item: about what a replica needs
 _ROWS_AT_ONCE = 20_000
 _SAMPLE = 200
+_CHECKED_WITHIN = 1.2  # times `log_keep_for`
 _POLL_S = 0.2
 
 
@@ -71,6 +74,11 @@ class Jobs:
         self._command("load", _OLD, str(path), "--table", TABLE, *columns)
         path.unlink()
         self.figures |= {"gb": disk_bytes(self._folder / _OLD / "storage-0-0") / 1e9, "items": len(self._data)}
+
+    def later(self, after_s: float) -> None:
+        with self._measured("later", _OLD):
+            time.sleep(after_s)
+            asyncio.run(until_idle(_replica_pids(_OLD)))
 
     def export(self) -> None:
         path = self._folder / "export.parquet"
@@ -167,12 +175,13 @@ def posts_of(gb: float, value_bytes: int) -> Posts:
 
 
 def measure(folder: Path, size: dict[str, Any]) -> dict[str, float]:
-    """Return time, CPU of all processes and peak memory of each job. `size`: the arguments of `posts_of`."""
-    jobs, config = Jobs(folder, posts_of(**size)), load_config(None)
+    """Return time, CPU of all processes and peak memory of each job. `size`: `gb`, `value_bytes`, `waits`."""
+    jobs, config = Jobs(folder, posts_of(size["gb"], size["value_bytes"])), load_config(None)
+    later = partial(jobs.later, _CHECKED_WITHIN * config.storage.log_keep_for if size["waits"] else 0)
     with running_cluster(config, namespace=_OLD, data_dir=folder / _OLD, num_cpus=2, timeout_s=WAIT_S):
         from timetier.actors.control.launch import stop_cluster  # only after Ray's settings are applied
 
-        for job in (jobs.load, jobs.export, jobs.backup, jobs.sink, jobs.rejoin):
+        for job in (jobs.load, later, jobs.export, jobs.backup, jobs.sink, jobs.rejoin):
             job()
         stop_cluster(_OLD)
         for replica in (folder / _OLD).glob("storage-*"):

@@ -12,7 +12,7 @@ import random
 import shutil
 import subprocess
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -132,19 +132,19 @@ async def _group(folder: Path, owners: int) -> AsyncIterator[_Group]:
     with NodeProcesses(folder, config, tiers=("storage", "cache")) as nodes:
         async with open_store(folder, config) as store:
             await until_it_answers(store, TABLE)
-            await until_idle(nodes)
+            await until_idle(nodes.pids.values())
             group = _Group(nodes, store, data)
             yield group
             await group.check()
 
 
-async def until_idle(nodes: NodeProcesses) -> None:
-    """Wait for the end of the comparison that replicas make when they first meet."""
+async def until_idle(pids: Collection[int]) -> None:
+    """Wait for the end of background work, such as the comparison that replicas make when they first meet."""
 
     async def is_idle() -> bool:
-        before = cpu_seconds(nodes.pids.values())
+        before = cpu_seconds(pids)
         await asyncio.sleep(2)
-        return cpu_seconds(nodes.pids.values()) - before < 0.3
+        return cpu_seconds(pids) - before < 0.3
 
     await until(is_idle)
 

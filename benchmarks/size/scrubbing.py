@@ -83,7 +83,7 @@ async def _slices(folder: Path, owners: int, rounds: int, seconds: float) -> dic
     with NodeProcesses(folder, config, tiers=("storage", "cache")) as nodes:
         async with open_store(folder, config) as store:
             await until_it_answers(store, TABLE)
-            await until_idle(nodes)
+            await until_idle(nodes.pids.values())
             mix = _ScrubbedMix(nodes, store, data, seconds)
             for _ in range(_WARM_SLICES):
                 await mix.slice(0)
