@@ -191,10 +191,8 @@ def main(output: Output, quick: bool, parts: tuple[str, ...], rounds: int, earli
                 runs = [_Part("commands_on_ray", "measure", gb, 0.05) for gb in sizes["killed_gb"]]
                 report[name] = [_figures(part, quick) for part in (runs[:1] if quick else runs)]
             elif name == "real":
-                shapes = [
-                    {"gb": gb, "value_bytes": sizes["value_bytes"], "waits": not quick} for gb in sizes["real_gb"]
-                ]
-                runs = [_Part("real_size", "measure", shape, shape | {"gb": 0.005}) for shape in shapes]
+                shape = {"value_bytes": sizes["value_bytes"], "waits": not quick, "gb": 0.005}
+                runs = [_Part("real_size", "measure", shape | {"gb": gb}, shape) for gb in sizes["real_gb"]]
                 report[name] = [_figures(part, quick) for part in (runs[:1] if quick else runs)]
             elif name == "groups":
                 report["groups"] = _group_runs(sizes["groups"], sizes["group_items"], quick, earlier, rounds)

@@ -169,17 +169,22 @@ class Reads(BadValues):
             assert facts.newest == keys[-1][0]
             assert facts.items == len(keys) if facts.exact else 0 < facts.items <= len(keys), facts
 
+    def table_names(self) -> None:
+        self.wait(CHOSEN_S)
+        names = self.store.table_names()
+        written = {table for (table, _), timeline in self.model.timelines.items() if timeline.version}
+        assert names == sorted({*names, *POLICIES}) and set(names) <= {*POLICIES, *written}
+        assert self._may_lag or {table for table in written if self.model.owners(table)} <= set(names)
+
     def tables(self) -> None:
         self.wait(CHOSEN_S)  # one replica answers
         found = {facts.name: facts for facts in self.store.tables()}
         written = {table for (table, _), timeline in self.model.timelines.items() if timeline.version}
         assert list(found) == sorted(found)
         assert POLICIES.keys() <= found.keys() <= {*POLICIES, *written}
-        names = self.store.table_names()
-        assert names == sorted({*names, *POLICIES}) and set(names) <= {*POLICIES, *written}
         if self._may_lag:
             return
-        assert {table for table in written if self.model.owners(table)} <= found.keys() & names
+        assert {table for table in written if self.model.owners(table)} <= found.keys()
         for table, facts in found.items():
             assert (facts.policy, facts.configured) == (self.model.policy(table), table in POLICIES)
             counts = [len(self.model.items(table, owner)) for owner in self.model.owners(table)]

@@ -322,7 +322,7 @@ class Steps:
                 flags = {name: choice([None, True]) for name in ("text", "times", "asynchronous")}
                 return step("cold_dataset", table, **flags)
             case "tables":
-                return step("tables")
+                return step(choice(["tables", "table_names"]))
             case _:
                 tokens = [
                     step(call, choice(["ann", "zoë"])) for call in ("issue_token", "issue_link", "revoke_subject")

@@ -127,7 +127,7 @@ def _fields(kind: type) -> str:
     if kind is timetier.OnceKey:
         return "OnceKey(key)"
     if kind is timetier.Periods:
-        return "Periods"
+        return "Periods(list)"
     if kind is timetier.Erasure:
         return "Erasure(erased, kept)"
     defaults = getattr(kind, "_field_defaults", {})

@@ -30,7 +30,8 @@ def test_every_error_keeps_its_class_message_and_fields(kind: type[TimeTierError
         "expired_before": -(2**63),
     }
     examples |= {"group": "storage group 2", "owner": b"\xff", "timestamp": -(2**63), "id": "é".encode()}
-    fields = {name: examples[name] for name in kind._defaults.keys() - {"results", "allow", "index", "row", "record"}}
+    others = {"results", "allow", "index", "row", "record", "value"}  # a bad value may have megabytes, and is not sent
+    fields = {name: examples[name] for name in kind._defaults.keys() - others}
     back = sent(kind("é\0", **fields))
     assert (type(back), back.message, back.fields) == (kind, "é\0", fields)
 
@@ -38,7 +39,7 @@ def test_every_error_keeps_its_class_message_and_fields(kind: type[TimeTierError
 def test_every_error_of_a_call_has_a_code_of_its_own() -> None:
     kinds = {kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, TimeTierError)}
     of_all_items = {errors.InvalidItems, errors.ForbiddenItems}  # they have the code of their items
-    assert kinds - set(CODES) == {errors.BadValue, errors.ConfigError, errors.ProtocolError, *of_all_items}
+    assert kinds - set(CODES) == {errors.ConfigError, errors.ProtocolError, *of_all_items}
     assert len({code for kind, (code, _) in CODES.items() if kind is not errors.Expired}) == len(CODES) - 1
     assert code_of(Unavailable("")) == ("unavailable", 503)
     assert code_of(OutcomeUnknown("")) == ("outcome_unknown", 504)
