@@ -20,11 +20,10 @@ Wait = Callable[[], bool]
 """What a coroutine may yield to its caller's thread, which calls it. It returns whether the coroutine stays there."""
 
 _CROWDED_S = 0.05  # after calls have overlapped: such calls cost less if all of them share messages
-_MOVED = 0  # in the place of a thread
 
 
 class Callers:
-    """The blocking calls that are in progress for one event loop. `threads`: in which each one runs.
+    """The blocking calls that are in progress for one event loop. `threads`: of those that have not moved to it.
 
     Each change is a single step of the interpreter. A lock would be left locked by an interrupt, or be needed again by
     a signal handler.
@@ -34,6 +33,7 @@ class Callers:
 
     def __init__(self) -> None:
         self.threads: dict[object, int] = {}
+        self._calls: set[object] = set()
         self._crowded_until = 0.0
 
     @classmethod
@@ -49,24 +49,29 @@ class Callers:
         In a crowd that only makes threads compete with the loop. But a call that `takes_iterable` always begins here:
         whether the program's generator may use the store, or a cursor of this thread, must not depend on other threads.
         """
-        threads = self.threads
+        calls, threads = self._calls, self.threads
         try:
             try:
-                threads[coroutine] = threading.get_ident()
-                if len(threads) > 1:
+                calls.add(coroutine)
+                if is_crowded := len(calls) > 1:
                     self._crowded_until = monotonic() + _CROWDED_S
-                if takes_iterable or self.is_lone():
+                if takes_iterable or (not is_crowded and self.is_lone()):
+                    threads[coroutine] = threading.get_ident()
                     while (wait := coroutine.send(None)) is not None and wait():
                         pass
+                    del threads[coroutine]
             except StopIteration as stop:
                 return cast("T", stop.value)
             except BaseException:
                 coroutine.close()
                 raise
-            threads[coroutine] = _MOVED
             return finish(coroutine)
         finally:
-            threads.pop(coroutine, None)
+            try:
+                calls.discard(coroutine)
+            finally:
+                if threads:
+                    threads.pop(coroutine, None)
 
     def is_caller(self) -> bool:
         """Return whether this code runs in a caller's thread, and not on the loop."""
@@ -74,7 +79,7 @@ class Callers:
 
     def is_lone(self) -> bool:
         """Return whether there is only one call, and none have overlapped lately."""
-        return len(self.threads) == 1 and monotonic() >= self._crowded_until
+        return len(self._calls) == 1 and monotonic() >= self._crowded_until
 
     async def to_loop(self) -> None:
         """Move to the loop, unless the coroutine is there."""

@@ -484,7 +484,8 @@ def test_an_exception_may_come_at_each_step(start: Start, way: str, name: str) -
         try:
             assert not at_step(step, interrupt, calls[name]), f"swallowed at step {step}"
         except TimeoutError:
-            assert not table.store._store._callers.threads  # type: ignore[attr-defined]
+            callers = table.store._store._callers  # type: ignore[attr-defined]
+            assert not (callers.threads or callers._calls)
             version = table.append("b", step).version
             assert table.timeline("b", limit=1).items[0][1::2] == (step, version), "the answer of another call"
         else:
