@@ -34,8 +34,12 @@ def first_waiting(world: World, history: History, partition: History) -> int:
     record = partition.items(partition.version).get(item_key(RECORD))
     if may_have_ended or world.plan.shape.has_bad_blocks or history.jump_to or record is None:
         return history.version + 1
-    since_us = partition.entries[record.version].written
-    return 1 + max((version for version, entry in history.entries.items() if entry.written < since_us), default=0)
+    since_us, begun = partition.entries[record.version].written, partition.order.get(record.version, 0)
+    # The clocks of two replicas differ, so an entry from before the record may have a later time.
+    before = [
+        at for at, entry in history.entries.items() if entry.written < since_us or history.order.get(at, 0) < begun
+    ]
+    return 1 + max(before, default=0)
 
 
 def still_kept(world: World) -> str:

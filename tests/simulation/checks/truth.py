@@ -6,6 +6,7 @@ An entry has one value for ever, on all replicas and over all their lives, and a
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
@@ -63,7 +64,8 @@ class History:
     """The chosen entries of one timeline, and its items at each version.
 
     `jump_to`: the version at which it last went on after an accepted loss, 0 for none. It has an empty entry.
-    `forgotten`: the versions whose idempotency keys such a loss has taken.
+    `forgotten`: the versions whose idempotency keys such a loss has taken. `order`: in which the entries of all
+    timelines were first known to be chosen.
     """
 
     entries: dict[int, Entry] = field(default_factory=dict)
@@ -71,6 +73,7 @@ class History:
     states: dict[int, dict[bytes, Row]] = field(default_factory=lambda: {0: {}})
     jump_to: int = 0
     forgotten: set[int] = field(default_factory=set)
+    order: dict[int, int] = field(default_factory=dict)
 
     @property
     def version(self) -> int:
@@ -161,6 +164,7 @@ class Truth:
         self._keys_expire = keys_expire  # then the workload has to judge whether a key may write again
         self.timelines: dict[bytes, History] = {}
         self._report = report
+        self._order = itertools.count()
 
     def of(self, timeline: bytes) -> History:
         """Return the history of a timeline, empty if it has no chosen entry."""
@@ -169,6 +173,7 @@ class Truth:
     def chosen(self, who: str, timeline: bytes, number: int, entry: Entry) -> None:
         """Record and check an entry that a replica considers chosen."""
         history = self.of(timeline)
+        history.order.setdefault(number, next(self._order))
         known = history.entries.get(number)
         where = f"entry {number} of {show_timeline(timeline)}"
         if known is None or (known.keys is None and entry.keys is not None):
