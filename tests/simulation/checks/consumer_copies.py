@@ -37,7 +37,7 @@ def first_waiting(world: World, history: History, partition: History) -> int:
     since_us, begun = partition.entries[record.version].written, partition.order.get(record.version, 0)
     # The clocks of two replicas differ, so an entry from before the record may have a later time.
     before = [
-        at for at, entry in history.entries.items() if entry.written < since_us or history.order.get(at, 0) < begun
+        at for at, entry in history.entries.items() if entry.written < since_us or history.order.get(at, begun) < begun
     ]
     return 1 + max(before, default=0)
 

@@ -243,7 +243,7 @@ BUGS = [
     Bug(
         "replaced rows read in bulk",
         "rows are taken as they are stored only if no item has two",
-        [Edit("ShortTimelines._not_as_stored", "bytes(map(eq, items, items[1:]))", "bytes(len(items) - 1)")],
+        [Edit("ShortTimelines._not_as_stored", "is_other[at] = True", "pass")],
         plans="scans",
     ),
     # ---- the disk cache, changes in proofs, and deferred reads
