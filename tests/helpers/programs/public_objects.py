@@ -13,6 +13,8 @@ from typing import Any
 
 import timetier
 
+NEW = {"FieldSummary", "Period", "Periods"}  # which 0.9 lacks
+
 
 def _classes() -> dict[str, Any]:
     return {name: kind for name in timetier.__all__ if isinstance(kind := getattr(timetier, name), type)}
@@ -31,6 +33,8 @@ def make() -> dict[str, Any]:
         table.put("ann", 1, b"x")
         objects |= {"Page": table.timeline("ann"), "Feed": table.feed(["ann"]), "Explanation": table.explain("ann")}
         objects |= {"TableFacts": store.tables()[0], "Erasure": store.erase_owner("bob")}
+        if hasattr(table, "aggregate"):
+            objects["Periods"] = table.aggregate("ann")
     return objects | {"Batch": timetier.Batch().put(1, b"x").delete(2), "OnceKey": timetier.OnceKey("key")}
 
 
@@ -46,7 +50,7 @@ def _described(one: Any) -> str:
 
 def main(action: str, file: str) -> None:
     if action == "write":
-        things = [*_classes().values(), *make().values()]
+        things = [one for name, one in [*_classes().items(), *make().items()] if name not in NEW]
         Path(file).write_bytes(pickle.dumps(things))
     else:
         things = pickle.loads(Path(file).read_bytes())
