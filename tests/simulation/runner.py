@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 from timetier.cluster.backup.leases import Lease
+from timetier.cluster.backup.order import BackupOrder
 from timetier.cluster.carriers import base as carriers
 from timetier.cluster.catalog import table_changes
 from timetier.cluster.client.watches import subscriptions
@@ -141,6 +142,8 @@ def run_plan(
     with _quiet(), pytest.MonkeyPatch.context() as patches, warnings.catch_warnings():
         warnings.filterwarnings("ignore", "an item was appended")  # in the future, while all clocks are ahead
         _own_registries(patches)
+        # It would follow the real clock. With a time after all writes, backups leave out as many ids as they can.
+        patches.setattr(BackupOrder, "ids_since_us", 2_000_000_000 * 10**6)
         for module in (context, disk_lanes):
             patches.setattr(module, "cpu_wait_s", lambda: 0.0)  # of the real machine
         if plan.shape.follows:
