@@ -6,13 +6,18 @@ functions here choose the replicas, and go on to the next one if it raises Unava
     reading = yield from ask_any(view, nodes, Query(AskClock(), ClockReading))
     by_node = yield from ask_majority(view, nodes, Query(AskTables(0), Tables))
 
+A node has no `View`, and a survey of named nodes needs none, since there is no order to choose:
+
+    lives = yield from Query(AskLives(), Lives, patience).ask(node)
+    by_node, reasons = yield from Query(AskSpace(), SpaceUsed, patience).ask_all(nodes)
+
 A majority can only be had of answers that name `incarnations`, so mypy refuses a caller that could count the old
 process of a replaced replica. `by_group` in `bucket_ownership.py` finds the group to ask while buckets move.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Generic, NamedTuple, TypeVar
@@ -62,12 +67,16 @@ OF_CLIENTS = Patience(quiet_s=0.5, fails_fast=True)
 
 @dataclass(frozen=True, slots=True)
 class Query(Generic[M]):
-    """The `Ask` of one `message`, whose response must be a `want`."""
+    """The `Ask` of one `message`, whose response must be a `want`.
+
+    `on_slow`: called by `ask` and `ask_all` if a node that answers pings has timed out, so that it can get longer.
+    """
 
     message: Message
     want: type[M]
     patience: Patience = OF_CLIENTS
     is_well_formed: Callable[[M], bool] = lambda answer: True
+    on_slow: Callable[[], None] = lambda: None
 
     def __call__(self, view: View, node: str) -> Script[M]:
         """Raises Unavailable, or InvalidRequest for a rejection that other nodes would repeat."""
@@ -86,6 +95,23 @@ class Query(Generic[M]):
         elif hint_s(answer):  # else it is well, and the caller's topology may be stale
             view.suspicion.blame(node, answer)
         raise Unavailable(f"{node}: {reason_of(answer)}")
+
+    def ask(self, node: str) -> Script[M]:
+        """Return a node's answer, without a `View`. Raises Unavailable, also for a rejection."""
+        answers, reasons = yield from self.ask_all([node])
+        if reasons:
+            raise Unavailable(f"{node}: {reasons[node]}")
+        return answers[node]
+
+    def ask_all(self, nodes: Collection[str]) -> Script[tuple[dict[str, M], dict[str, str]]]:
+        """Ask these nodes at once, without a `View`. Return by node the answers, and why the others have none."""
+        patience = self.patience
+        calls = [Call(node, self.message, patience.timeout_s, patience.quiet_s, patience.silence_s) for node in nodes]
+        responses = {call.node: one for call, one in zip(calls, (yield calls) if calls else (), strict=True)}
+        if any(isinstance(one, CallFailed) and one.alive for one in responses.values()):
+            self.on_slow()
+        answers = {n: one for n, one in responses.items() if isinstance(one, self.want) and self.is_well_formed(one)}
+        return answers, {node: reason_of(one) for node, one in responses.items() if node not in answers}
 
 
 def replicas_of(view: View, group: int, turn: int | None = None) -> list[str]:

@@ -67,6 +67,26 @@ def test_rounds_are_bounded_and_the_error_names_the_group_and_its_reasons(ask):
     assert "storage group 0 has no" in error.message and f"{A}, {B}, {C}: away" in error.message
 
 
+def test_without_a_view_all_are_asked_at_once_and_each_failure_has_its_reason():
+    answers = {A: AWAY, B: Failure("InvalidRequest", "unknown message"), C: FINE}
+    assert play(QUERY.ask_all(NODES), answers) == (({C: FINE}, {A: "away", B: "unknown message"}), [NODES])
+    assert play(QUERY.ask_all([])) == (({}, {}), [])
+    assert play(QUERY.ask(C), answers) == (FINE, [[C]])
+    error, _ = play(QUERY.ask(B), answers)
+    assert type(error) is Unavailable and error.message == f"{B}: unknown message"
+    picky = Query(AskTables(0), Tables, is_well_formed=lambda answer: False)
+    assert play(picky.ask_all([C]), answers)[0] == ({}, {C: "unexpected response: Tables"})
+
+
+def test_only_a_node_that_answers_pings_counts_as_slow_and_once_for_all():
+    noted, slow = [], CallFailed("", "timed out", sent=True, alive=True)
+    query = Query(AskTables(0), Tables, on_slow=lambda: noted.append(True))
+    play(query.ask_all(NODES), {A: AWAY, B: FINE, C: FINE})
+    assert not noted
+    play(query.ask_all(NODES), {A: slow, B: slow, C: FINE})
+    assert noted == [True]
+
+
 def test_a_rejection_is_not_repeated():
     error, effects = play(ask_any(new_view(), NODES, QUERY), {A: Failure("InvalidRequest", "malformed")})
     assert isinstance(error, InvalidRequest) and effects == [[A]]
