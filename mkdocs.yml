@@ -46,6 +46,7 @@ nav:
       - Tutorial: tutorial.md
   - Build:
       - Writing applications: guide/applications.md
+      - Pitfalls: guide/pitfalls.md
       - Local stores and tests: guide/testing.md
       - Using HTTP: guide/http.md
       - Reacting to changes: guide/consumers.md
