@@ -189,8 +189,7 @@ class IdempotencyKey(str):
 class OnceKey(IdempotencyKey):
     """An `idempotency_key` that stands for one write to a timeline, whatever its content: `OnceKey("reply/42")`.
 
-    The first call with it is applied. Later calls write nothing to that timeline and get the first one's answer, for
-    `storage.keys_for` (24 hours). If they append more items than the first, its last position is repeated for these.
+    Later calls with it write nothing to that timeline, not even further items, and get the first one's answer.
     `Table.write` does not take such a key. `Work.key` has other rules for further items.
     """
 

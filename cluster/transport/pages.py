@@ -17,8 +17,8 @@ from .read_requests import PageResults
 class Page(NamedTuple, Generic[V]):
     """A page of one timeline: its `items`, and the timeline's `version` at which they were read.
 
-    `next`: the token for the next page (see `Table.timeline`), None at the end. Large items may shorten any page. With
-    `oldest_first` so may concurrent writes, and behind very many deleted items it can even be empty.
+    `next`: the token for the next page (see `Table.timeline`). A page can be short or empty: continue until `next` is
+    None.
     """
 
     items: list[Item[V]]

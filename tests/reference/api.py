@@ -26,14 +26,18 @@ CLASSES += [timetier.Consumer, timetier.Work]
 INTERNAL = {"Store.open", "Store.sharing", "WriteManyError.of"}
 """Only TimeTier's own modules call these, although their names have no underscore."""
 
+_FOR_DIAGNOSIS = {timetier.Explanation}
+"""Programs don't use these types, so the page leaves their fields to `help`."""
+
 _INTRODUCTION = """\
 # API reference
 
 <!-- Written from the docstrings by `python -m tests.reference`. Edit those, not this page. -->
 
 [Functions](#functions) · [Store](#store) · [LocalStore](#localstore) · [Table](#table) · [Batch](#batch) ·
-[Watch](#watch) · [Consumer](#consumer) · [Work](#work) · [Data types](#data-types) · [Errors](#errors). For an
-introduction with examples, see [Applications](../guide/applications.md).
+[Watch](#watch) · [Consumer](#consumer) · [Work](#work) · [Data types](#data-types) · [Errors](#errors).
+[Applications](../guide/applications.md) is the introduction. [Guarantees](guarantees.md), [Clients](clients.md) and
+[Files](files.md) have further rules.
 
 Each call is shown once, in its synchronous form. `AsyncStore` and `AsyncTable`, which `connect_async` gives you, have
 the same calls with the same arguments. Await them, except for `table`, `watch`, `consume`, `mark` and `iterate`.
@@ -60,7 +64,10 @@ def page() -> str:
             parts += [_entry(_signature(variable, method), method) for method in methods_of(kind)]
     parts.append("## Data types")
     for kind in classes:
-        if kind not in shown:
+        if kind in _FOR_DIAGNOSIS:
+            name, summary = kind.__name__, description_of(kind).partition("\n")[0]
+            parts.append(f"**`{name}(...)`**:\n{summary} `help(timetier.{name})` describes the fields.")
+        elif kind not in shown:
             parts.append(_entry(_fields(kind), kind))
             if kind is timetier.Periods:
                 parts += [_entry(_signature("periods", method), method) for method in methods_of(kind)]

@@ -18,9 +18,9 @@ _INTRODUCTION = """\
 
 <!-- Written from the gateway's OpenAPI document by `python -m tests.reference`. Edit the routes, not this page. -->
 
-[openapi.json](openapi.json) describes these routes, and every field of their JSON types, as OpenAPI 3.1. A gateway
+[openapi.json](openapi.json) describes all routes, headers and fields of JSON types, as OpenAPI 3.1. A gateway
 serves it at `/v1/openapi.json`. The [HTTP guide](../guide/http.md) has examples, and [the gateway's page](gateway.md)
-explains retries, event streams and [errors](gateway.md#errors).
+explains the headers, retries, event streams and [errors](gateway.md#errors).
 
 Send a token in the header `Authorization: Bearer TOKEN`. It needs the right that a route names."""
 _SECTIONS = {
@@ -33,8 +33,13 @@ _SECTIONS = {
 _FOR_WORKERS = """\
 These routes are the steps of `consume` in the Python client, and need the rights `--consume` and `--read` for all
 owners. [openapi.json](openapi.json) describes them:"""
+_LEFT_TO_OPENAPI = {"agreeOnBatchSize"}
+"""Only `write` of the Python client calls it."""
+_ON_THE_GATEWAYS_PAGE = {"getWatch", "postWatch"}
+"""Routes of which only the first sentence is shown, and a link to the rules."""
+_WITHOUT_EFFECT = {"Versions-Of"}
 _SETS = {
-    "write headers": "`If-Match`, `Versions-Of`, `Units-Per-Second`, `Idempotency-Key`, `Idempotency-Digest`",
+    "write headers": "`If-Match`, `Units-Per-Second`, `Idempotency-Key`, `Idempotency-Digest`",
     "bounds": "`since`, `before`, `after`, `before_id`, `after_id`, `since_id`",
 }
 """Parameters that many routes have together."""
@@ -45,7 +50,7 @@ _TYPES = """\
 Fields mean what their namesakes in the [Python API](api.md) do. Timestamps are strings. A list in a request has at most
 10,000 elements. A value is in one of `value`, `value_base64` and `value_json`, the last with at most 1 MiB and 32
 levels."""
-_EXPLAINED = ["Change", "Problem", "WriteWarning"]
+_EXPLAINED = ["Change", "WriteWarning"]
 """The types with rules that every HTTP client needs, and that the pages of the Python API and the gateway lack."""
 
 
@@ -65,11 +70,12 @@ def page() -> str:
         if title == "Consumer groups":
             parts.append(paragraph(f"{_FOR_WORKERS} {', '.join(f'`{request}`' for request in routes)}."))
         else:
+            routes = {request: one for request, one in routes.items() if one["operationId"] not in _LEFT_TO_OPENAPI}
             rows = [_operation(request, one) for request, one in routes.items()]
             parts.append(table(["request", "right", "meaning", "result"], rows))
             explained += routes.values()
     parts += ["## Parameters", paragraph(" ".join(f"The *{name}* are {names}." for name, names in _SETS.items()))]
-    parts += [_parameters(explained, place) for place in ("path", "query", "header")]
+    parts += [_parameters(explained, place) for place in ("path", "query")]
     headers = described["paths"]["/v1/links/{link}"]["get"]["responses"]["206"]["headers"]
     parts += ["## Response headers", _RESPONSE_HEADERS]
     parts.append(table(["header", "meaning"], [(f"`{name}`", one["description"]) for name, one in headers.items()]))
@@ -82,9 +88,12 @@ def page() -> str:
 def _operation(request: str, operation: Json) -> list[str]:
     right = operation["description"].removeprefix("Needs ").removeprefix("a token that may ").removesuffix(".")
     meaning = operation["summary"]
+    if operation["operationId"] in _ON_THE_GATEWAYS_PAGE:
+        meaning = f"{meaning.partition('. ')[0]}. See [Watch](gateway.md#watch)."
     if "requestBody" in operation:
         meaning += f" Body: {_content(operation['requestBody'])}."
-    if names := ", ".join(f"`{one['name']}`" for one in operation["parameters"] if one["in"] != "path"):
+    parameters = [one["name"] for one in operation["parameters"] if one["in"] != "path"]
+    if names := ", ".join(f"`{name}`" for name in parameters if name not in _WITHOUT_EFFECT):
         for name, members in _SETS.items():
             names = names.replace(members, name)
         meaning += f" [Parameters](#parameters): {names}."

@@ -476,10 +476,10 @@ class Feed(Struct):
     """A page of a feed.
 
     To get older items, pass `next` as `before`. It is null on the last page. `newest` is the position of the first
-    item, for use as `before` or `after`.
+    item: as `before` it selects all older items.
 
-    To follow a feed, open a watch of its owners, and read the feed after the `start` event. Polling with `after` can
-    miss items, because an item may be written after another owner's item that has a newer timestamp.
+    To follow a feed, open a watch of its owners, and read the feed after the `start` event. Don't poll it with `after`
+    or `since`: that misses items, because one may be written after another owner's item that has a newer timestamp.
 
     Only with `partial`, `missing` names the owners that can't be read now. The next page does not make up for their
     items.
