@@ -197,28 +197,28 @@ def accept_of(timeline: bytes, size: int) -> Accept:
 
 def test_early_messages_of_many_timelines_that_are_behind_are_kept_up_to_a_bound_and_the_latest_stay() -> None:
     core = new_core(max_queued_bytes=1_000_000)
-    timelines = [core.timeline(key_of(f"owner-{number}")) for number in range(50)]
+    timelines = [core.timelines.of(key_of(f"owner-{number}")) for number in range(50)]
     for timeline in timelines:
-        core.hold(timeline, 1, accept_of(timeline.key, SIZE))
-        core.hold(timeline, 1, accept_of(timeline.key, SIZE))  # its sender repeats itself
+        core.held_messages.hold(timeline, 1, accept_of(timeline.key, SIZE))
+        core.held_messages.hold(timeline, 1, accept_of(timeline.key, SIZE))  # its sender repeats itself
     kept = [timeline for timeline in timelines if timeline.held is not None]
     assert kept == timelines[-9:]
     for timeline in kept:
-        core.drop_held(timeline)
-        core.drop_held(timeline)
-    core.hold(timelines[0], 1, Prepare(timelines[0].key, 5, (1, (1, 1, 1))))
+        core.held_messages.drop(timeline)
+        core.held_messages.drop(timeline)
+    core.held_messages.hold(timelines[0], 1, Prepare(timelines[0].key, 5, (1, (1, 1, 1))))
     assert timelines[0].held is not None
 
 
 def test_large_answers_that_wait_for_the_disk_are_bounded() -> None:
     core = new_core(max_queued_bytes=1_000_000)
-    assert sum(core.has_room(SIZE, after=1) for _ in range(50)) == 10
-    core.forget_sent()
-    assert not core.has_room(SIZE, after=1), "nothing is durable yet"
+    assert sum(core.outbox.has_room(SIZE, after=1) for _ in range(50)) == 10
+    core.outbox.forget_sent()
+    assert not core.outbox.has_room(SIZE, after=1), "nothing is durable yet"
     core.durable = 1
-    core.forget_sent()
-    assert core.has_room(5_000_000, after=2), "one that is too large for the bound goes alone"
-    assert not core.has_room(1, after=2)
+    core.outbox.forget_sent()
+    assert core.outbox.has_room(5_000_000, after=2), "one that is too large for the bound goes alone"
+    assert not core.outbox.has_room(1, after=2)
 
 
 def test_request_ids_in_memory_are_bounded_and_a_retry_is_found_in_the_log() -> None:
@@ -231,7 +231,7 @@ def test_request_ids_in_memory_are_bounded_and_a_retry_is_found_in_the_log() -> 
             assert written == (OK, entry)
     for replica in range(3):
         core = group.replica(replica).core
-        held = sum(len(core.timeline(owner).ids or {}) for owner in owners)
+        held = sum(len(core.timelines.of(owner).ids or {}) for owner in owners)
         assert held <= 60
     for number, owner in enumerate(owners):
         again = group.put(priority(owner, 3)[0], owner, rid(1000 * number + 3), [(3, b"", b"again")], seen=2)

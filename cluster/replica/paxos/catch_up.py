@@ -84,7 +84,7 @@ class CatchUp:
             return
         names, rows, following = self._piece(timeline, version, cursor)
         size = sum(map(len, names)) + sum(map(len, rows))
-        needs = 0 if is_system(key) else self.core.timeline(system_timeline(bucket_of(key))).chosen
+        needs = 0 if is_system(key) else self.core.timelines.of(system_timeline(bucket_of(key))).chosen
         recent = [] if following else self.recent_records(timeline, version)
         ids = [(entry, record.request_ids) for entry, record in recent]
         tells_deletions = not following and has_summary(timeline)
@@ -95,10 +95,10 @@ class CatchUp:
             self.core.tails.hold(timeline, sender, version)
         elif exact:
             self.core.tails.advance(timeline, sender, version, is_done=True)
-        if not self.core.has_room(size + (receipts.nbytes() if receipts else 0), timeline.last_write_batch):
+        if not self.core.outbox.has_room(size + (receipts.nbytes() if receipts else 0), timeline.last_write_batch):
             return
         self.core.counters.add("state_pieces_sent")
-        self.core.send(
+        self.core.outbox.send(
             sender,
             State(
                 key,
@@ -164,7 +164,7 @@ class CatchUp:
         timeline.mending = True
         timeline.asked_until = now + self.core.settings.fetch_timeout_s
         receipts_to = min(timeline.chosen, self._receipts.complete_to(timeline))
-        self.core.send(peer, Fetch(timeline.key, 0, receipts_to=receipts_to))
+        self.core.outbox.send(peer, Fetch(timeline.key, 0, receipts_to=receipts_to))
 
     def on_entries(self, timeline: Timeline, sender: int, message: Entries, now: float) -> None:
         """Apply the entries that come next, and fetch more if there are any."""
@@ -175,7 +175,7 @@ class CatchUp:
                 last = offset == len(message.values) - 1
                 self.acceptor.install(timeline, message.ballot if last else NO_BALLOT, value)
                 self.core.counters.add("entries_fetched")
-                self.core.note_copied(timeline.key, sum(map(len, value.values)) + sum(map(len, value.keys)))
+                self.core.timelines.note_copied(timeline.key, sum(map(len, value.values)) + sum(map(len, value.keys)))
         if message.chosen > timeline.chosen:
             self.acceptor.fetch(timeline, sender, now)
         self._release(timeline, now)
@@ -201,7 +201,7 @@ class CatchUp:
         incoming = timeline.incoming
         assert incoming is not None
         bucket = bucket_of(timeline.key)
-        system = self.core.to_catch_up(system_timeline(bucket))
+        system = self.core.timelines.to_catch_up(system_timeline(bucket))
         if system.chosen < incoming.needs_system:
             self.incoming.stage(timeline, incoming)
             self._waiting.setdefault(bucket, set()).add(timeline.key)
@@ -228,12 +228,12 @@ class CatchUp:
         engine, key = self.core.engine, timeline.key
         stays = incoming.version <= timeline.chosen
         open_entry = incoming.version + 1 if stays else MAX_ENTRY
-        if key not in self.core.relearned:
+        if key not in self.core.timelines.relearned:
             self.core.kept.keep(timeline, min(timeline.chosen, incoming.version))
         old = [name for name in self._old_rows(timeline, incoming) if version_of(name) < open_entry]
         if not is_system(key):
             # In the same write: what these rows leave out is found only through links, also after a crash.
-            self.core.save_meta(self.core.to_catch_up(system_timeline(bucket_of(key))))
+            self.core.meta_rows.save(self.core.timelines.to_catch_up(system_timeline(bucket_of(key))))
         old += [name for name, _ in engine.scan(log_key(key, 0), log_key(key, open_entry))]
         self.core.is_half_written = True
         for name in old:
@@ -245,7 +245,7 @@ class CatchUp:
         self.core.ids.forget(timeline)
         self.core.trim_queue.replaced(key, is_clean=not stays and not is_system(key))
         self.core.held_versions.release(key)
-        self.core.save_meta(timeline)
+        self.core.meta_rows.save(timeline)
         self.core.touch(timeline)
         self.core.is_half_written = False
         self.core.counters.add("states_installed")
@@ -268,9 +268,9 @@ class CatchUp:
     def on_system_chosen(self, system: Timeline, now: float) -> None:
         """Install the states that waited for this system timeline."""
         for key in list(self._waiting.get(bucket_of(system.key), ())):
-            if self.core.quarantine.covers(key) and key not in self.core.relearned:
+            if self.core.quarantine.covers(key) and key not in self.core.timelines.relearned:
                 continue
-            timeline = self.core.to_catch_up(key)
+            timeline = self.core.timelines.to_catch_up(key)
             incoming = timeline.incoming
             if incoming is None or not incoming.complete:
                 self._waiting[bucket_of(key)].discard(key)
@@ -285,7 +285,7 @@ class CatchUp:
                     self.incoming.forget(timeline)
                     self._release(timeline, now)
                 except Exception as error:
-                    self.core.isolate(key, error)
+                    self.core.isolation.isolate(key, error)
         if not self._waiting.get(bucket_of(system.key)):
             self._waiting.pop(bucket_of(system.key), None)
 
@@ -302,7 +302,7 @@ class CatchUp:
         sender, message = held
         if message.entry > timeline.chosen + 1 and timeline.asked_until > now:
             return
-        self.core.drop_held(timeline)
+        self.core.held_messages.drop(timeline)
         if message.entry > timeline.chosen + 1:
             return  # we did not catch up that far; the proposer will resend
         if isinstance(message, Accept):

@@ -139,7 +139,7 @@ class EntryValues:
                 first = applied_id(receipt.request_ids, waiter.request_id, waiter.alias) if receipt else b""
                 self.answers.drop(timeline, waiter, KEY_REUSED if receipt and not first else OK, applied, first)
             elif waiter.is_retry and not has_key and is_unchecked(timeline, waiter):
-                self.core.wake_at(now + SEARCH_PAUSE_S, timeline)
+                self.core.timers.wake_at(now + SEARCH_PAUSE_S, timeline)
             elif timeline.is_stale(waiter.request_id, waiter.seen, self.core.settings.request_id_entries):
                 # With an attempt of our own in progress, "surely not applied" would be a guess.
                 self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else STALE, timeline.chosen)
@@ -271,7 +271,7 @@ class EntryValues:
     def _postpone(self, timeline: Timeline, due: float) -> None:
         """Propose nothing until `due`, or until an entry is chosen."""
         timeline.proposal = Proposal(timeline.chosen + 1, NO_BALLOT, CATCH_UP, due)
-        self.core.wake_at(due, timeline)
+        self.core.timers.wake_at(due, timeline)
 
 
 def _are_item_keys(keys: list[bytes]) -> bool:

@@ -75,7 +75,7 @@ class IncomingStates:
             incoming = timeline.incoming = IncomingState(piece.version, sender, began=now)
             incoming.receipts_to = max(timeline.chosen, self._core.receipts.copied.get(timeline.key, 0))
             self._timelines[timeline.key] = timeline
-        self._core.note_copied(timeline.key, sum(map(len, piece.row_keys)) + sum(map(len, piece.rows)))
+        self._core.timelines.note_copied(timeline.key, sum(map(len, piece.row_keys)) + sum(map(len, piece.rows)))
         add_rows(timeline.key, incoming, list(zip(piece.row_keys, piece.rows, strict=True)))
         incoming.needs_system = max(incoming.needs_system, piece.needs_system)
         incoming.patient_until = now + timeout_s + min(now - incoming.began, MAX_PATIENCE * timeout_s)
@@ -96,7 +96,7 @@ class IncomingStates:
     def request(self, timeline: Timeline, incoming: IncomingState, now: float) -> None:
         """Request the next piece."""
         incoming.due = now + self._core.settings.fetch_timeout_s
-        self._core.send(incoming.sender, next_piece(timeline, incoming))
+        self._core.outbox.send(incoming.sender, next_piece(timeline, incoming))
 
     def stage(self, timeline: Timeline, incoming: IncomingState, *, with_open_entry: bool = False) -> None:
         """Move the rows of a state from memory to its area.
@@ -134,7 +134,7 @@ class IncomingStates:
                 if timeline.incoming is not None:
                     self._check(timeline, timeline.incoming, now)
             except Exception as error:
-                self._core.isolate(timeline.key, error)
+                self._core.isolation.isolate(timeline.key, error)
 
     def _check(self, timeline: Timeline, incoming: IncomingState, now: float) -> None:
         is_of_peer = incoming.sender in self._core.peers  # a move has its own pace, and drops what it has begun

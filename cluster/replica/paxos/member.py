@@ -72,7 +72,7 @@ class Member:
         """Stop voting for good, since this folder lacks something that the replica had stored."""
         self.state, self.reason = FENCED, reason
         self._close_step(now)
-        self.core.messages.clear()  # votes too
+        self.core.outbox.messages.clear()  # votes too
 
     def _take_lives(self, now: float, sender: int, peer_batch: PeerBatch) -> bool:
         """Check and record the lives that a batch names. Return whether its messages count."""

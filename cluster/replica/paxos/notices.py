@@ -117,4 +117,4 @@ class ChosenNotices:
         if now >= self.due:
             for peer in self._unsent:
                 for notice in self.take(peer):
-                    self.core.send(peer, notice)
+                    self.core.outbox.send(peer, notice)

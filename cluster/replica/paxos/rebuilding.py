@@ -135,7 +135,7 @@ class Rebuild:
 
     def has_links_of(self, answers: Mapping[int, RemainingRows], now: float) -> bool:
         """Return whether this replica has the links by which the others have evicted rows. If not, fetch them."""
-        system = self._core.timeline(system_timeline(bucket_of(self._key)))
+        system = self._core.timelines.of(system_timeline(bucket_of(self._key)))
         ahead = [replica for replica, answer in answers.items() if answer.needs_system > system.chosen]
         if ahead:
             self._catch_up.acceptor.fetch(system, ahead[0], now)

@@ -72,15 +72,15 @@ class ReceiptCopies:
 
     def send_alone(self, timeline: Timeline, peer: int, receipts: CopiedReceipts) -> None:
         """Send receipts that are not the last ones."""
-        if self._core.has_room(receipts.nbytes(), timeline.last_write_batch):
+        if self._core.outbox.has_room(receipts.nbytes(), timeline.last_write_batch):
             piece = State(timeline.key, timeline.chosen, NO_BALLOT, NO_LIFE, 0, 0, [], b"", b"", [], [])
             piece.receipts = receipts
-            self._core.send(peer, piece, timeline.last_write_batch)
+            self._core.outbox.send(peer, piece, timeline.last_write_batch)
 
     def complete_to(self, timeline: Timeline) -> int:
         """Return the version up to which this replica has the receipts of a timeline."""
         copied = self._core.receipts.copied.get(timeline.key, 0)
-        return copied if timeline.key in self._core.relearned else max(timeline.chosen, copied)
+        return copied if timeline.key in self._core.timelines.relearned else max(timeline.chosen, copied)
 
     def take(self, timeline: Timeline, sender: int, receipts: CopiedReceipts, now: float) -> bool:
         """Write receipts. Return whether their state can be taken; if not, the next ones are requested."""
@@ -94,13 +94,13 @@ class ReceiptCopies:
         reached = max([version for version, _, _ in new[-1:]] + [entry.version for entry in entries[-1:]], default=0)
         if reached:
             core.receipts.copied[key] = reached
-            core.note_copied(key, receipts.nbytes())
+            core.timelines.note_copied(key, receipts.nbytes())
         is_last = not (has_gap or receipts.more)
         # Only one request is kept under way: the answer to a repeated one brings nothing new.
         if not is_last and (reached or now >= self._due.get(key, now)):
             self._due[key] = now + core.settings.fetch_timeout_s
             first = 0 if timeline.mending else timeline.chosen + 1
-            core.send(sender, Fetch(key, first, receipts_to=self.complete_to(timeline)))
+            core.outbox.send(sender, Fetch(key, first, receipts_to=self.complete_to(timeline)))
         if is_last:
             self._due.pop(key, None)
         else:

@@ -14,7 +14,7 @@ Otherwise the timeline has too few good copies, and stays lost until an operator
 is left (`rebuilding.py`). That is impossible for links: old ones would make the sink remove live files. It is also
 impossible without a meta row, or where a majority has lost these: versions and deletions are unknown then.
 
-The copies are kept out of the reach of everything else (`ReplicaState.relearned`). They are served by the next life,
+The copies are kept out of the reach of everything else (`TimelineCache.relearned`). They are served by the next life,
 which also finds the maintenance that this one has skipped.
 """
 
@@ -201,7 +201,7 @@ class Relearning:
                 return _anew(peers.source, peers.version, [])
             if len(peers.whole) < core.majority:  # else the rebuild was given up, and they go on without it
                 return None
-        own = None if covers(self.lost.votes, key) else core.even_in_quarantine(key)
+        own = None if covers(self.lost.votes, key) else core.timelines.even_in_quarantine(key)
         if own is not None and knows_open_entry(core, own):
             return self._with_own_votes(own, batch, peers)
         return self._without_own_votes(peers)
@@ -210,7 +210,7 @@ class Relearning:
         if peers.version >= own.chosen:
             return _Copy(source=peers.source if own.chosen else _NOBODY, target=own.chosen)
         for peer in peers.whole:
-            self._core.send(peer, Chosen(own.key, own.chosen, own.ballot))
+            self._core.outbox.send(peer, Chosen(own.key, own.chosen, own.ballot))
             batch.unsettled.setdefault(peer, {})[own.key] = own.chosen
         return None
 
@@ -288,8 +288,8 @@ class Relearning:
         if key != system and copy.source != _NOBODY and core.quarantine.covers(system):
             if system in self._copies:
                 return False
-            core.to_relearn(system)
-        timeline = core.to_relearn(key)
+            core.timelines.to_relearn(system)
+        timeline = core.timelines.to_relearn(key)
         if copy.source != _NOBODY:
             if now >= timeline.asked_until:
                 self._catch_up.mend(timeline, copy.source, now)
@@ -306,10 +306,10 @@ class Relearning:
             copy.source = _NOBODY
 
     def _drop(self, key: bytes) -> None:
-        if (timeline := self._core.relearned.pop(key, None)) is not None:
+        if (timeline := self._core.timelines.relearned.pop(key, None)) is not None:
             self._catch_up.abandon(timeline)
-            if key in self._core.unsaved:
-                self._core.save_meta(timeline)
+            if key in self._core.meta_rows.unsaved:
+                self._core.meta_rows.save(timeline)
             self._core.ids.forget(timeline)
 
     def finish(self, batch: Batch, *, is_placement_unchanged: bool) -> None:

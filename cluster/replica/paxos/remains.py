@@ -85,7 +85,7 @@ def read_remaining_rows(core: Core, message: AskRemainingRows) -> RemainingRows:
         is_full |= budget.ends_with(row)
         if message.above < version_of(name) <= message.up_to:
             newest[item] = name[len(prefix) :], row
-    links = core.timeline(system_timeline(bucket_of(timeline.key)))
+    links = core.timelines.of(system_timeline(bucket_of(timeline.key)))
     row_keys = [name for name, _ in newest.values()]
     answer = RemainingRows(timeline.chosen, links.chosen, row_keys, [row for _, row in newest.values()], following)
     if message.receipts_after is not None:
@@ -108,9 +108,9 @@ def _as_far_as_known(core: Core, life: Life, key: bytes) -> Timeline:
         raise Unavailable(f"replica {core.replica} has restarted, or moves buckets")
     core.quarantine.require_free(system_timeline(bucket_of(key)))
     if not core.quarantine.has_lost(key):
-        return core.read_only(key)
+        return core.timelines.read_only(key)
     if not covers(core.quarantine.lost.votes, key):
-        return core.even_in_quarantine(key)
+        return core.timelines.even_in_quarantine(key)
     row = core.engine.get(meta_key(key))
     return Timeline(key, TimelineMeta() if row is None else TimelineMeta.decode(row))
 

@@ -47,7 +47,7 @@ class DamagedTimelines:
             rows = self._core.engine.scan_once(rows_prefix(key), prefix_end(rows_prefix(key)))
             version = max([meta.chosen, *(version_of(name) for name, _ in rows)])
             self._rebuilt[key] = Timeline(key, msgspec.structs.replace(meta, chosen=version, log_low=version + 1))
-        timeline = self._rebuilt.get(key) or self._core.even_in_quarantine(key)
+        timeline = self._rebuilt.get(key) or self._core.timelines.even_in_quarantine(key)
         if covers(self._lost.items, key) and (timeline.chosen or timeline.record is not None):
             self.unreadable[key] = None
         return timeline

@@ -64,7 +64,7 @@ def _add_slice(
         key, version, changes = message.timelines[len(found)], versions[len(found)], None
         step = LogStep(core)  # one for each, so that a timeline's entries are not cut where another's have ended
         try:
-            core.set_subject(key)
+            core.isolation.set_subject(key)
             if message.only_times and bucket_of(key) in core.owned:
                 changes = _first_time(core, step, key, version)
             elif message.in_columns and bucket_of(key) in core.owned:
@@ -74,7 +74,7 @@ def _add_slice(
             if message.since_us and changes.outcome != MISPLACED and core.kept.covers(key):
                 changes = _with_kept(core, step, message, changes, version)
             if message.with_deletions and changes.outcome == STALE:
-                timeline = core.timeline(key)
+                timeline = core.timelines.of(key)
                 if changes.resumes:
                     changes.deletions = summary_before(core, timeline, changes.version, version)
                 else:
@@ -83,7 +83,7 @@ def _add_slice(
             found.append(changes)
         except Unavailable:
             found.append(TimelineChanges(key, QUARANTINED, version, []))
-        core.subject = b""
+        core.isolation.subject = b""
         size += step.size
         steps += max(step.entries / ENTRIES_PER_STEP, step.size / BYTES_PER_STEP)
     return size, steps
@@ -93,7 +93,7 @@ def _with_kept(
     core: Core, step: LogStep, message: AskEntries, logged: TimelineChanges, version: int
 ) -> TimelineChanges:
     """Answer a group from the kept entries if the log can't. A record's time does not show that its entry is kept."""
-    timeline = core.read_only(logged.timeline)
+    timeline = core.timelines.read_only(logged.timeline)
     if logged.outcome != STALE and not (message.only_times and place_in_log(core, timeline, version) < timeline.floor):
         return logged
     found = waiting_changes(core, step, logged.timeline, version, message.since_us)
@@ -105,14 +105,14 @@ def _with_kept(
 def _unless_wiped(core: Core, found: TimelineChanges, version: int) -> TimelineChanges:
     """Answer as if the rows that a wipe hides were deleted already: only a group that has existed before gets them."""
     first_put = version + 1 if found.puts else next((entry.version for entry in found.entries if PUT in entry.kinds), 0)
-    if first_put and first_put <= core.timeline(found.timeline).wiped:
+    if first_put and first_put <= core.timelines.of(found.timeline).wiped:
         return TimelineChanges(found.timeline, STALE, first_put, [])
     return found
 
 
 def _first_time(core: Core, step: LogStep, key: bytes, version: int) -> TimelineChanges | None:
     """Return the next entry without its items, which its record may outlast. None if there is no such record."""
-    timeline = core.read_only(key)
+    timeline = core.timelines.read_only(key)
     version = place_in_log(core, timeline, version)
     row = core.engine.get(log_key(key, version + 1)) if timeline.log_low <= version + 1 <= timeline.chosen else None
     if row is None or not (record := decode_record(row)).keys:  # one with only ids may have the time of its copying
@@ -123,7 +123,7 @@ def _first_time(core: Core, step: LogStep, key: bytes, version: int) -> Timeline
 
 def _single_puts(core: Core, step: LogStep, seek: Seek, key: bytes, version: int) -> TimelineChanges | None:
     """Return the next entries in columns, None unless each puts one item. Those of appends take two seeks in all."""
-    timeline, one_put = core.timeline(key), bytes((PUT,))
+    timeline, one_put = core.timelines.of(key), bytes((PUT,))
     count = min(timeline.chosen - version, ENTRIES_PER_STEP)
     if count < _LEAST_SCANNED or version < timeline.floor or expired_since(core, key, version + 1):
         return None
@@ -155,8 +155,8 @@ def _single_puts(core: Core, step: LogStep, seek: Seek, key: bytes, version: int
 
 def later_rows(core: Core, message: AskLaterRows) -> Slices[tuple[LaterRows, int]]:
     """Return the answer. It has a span for each run of slices with such rows, so it is short whatever their order."""
-    core.set_subject(message.timeline)
-    answer = LaterRows(core.read_only(message.timeline).chosen, [], message.cursor)
+    core.isolation.set_subject(message.timeline)
+    answer = LaterRows(core.timelines.read_only(message.timeline).chosen, [], message.cursor)
     prefix, continues = rows_prefix(message.timeline), False
     for _ in range(SLICES_PER_ANSWER):
         names, is_last = _slice(core, prefix, answer.next)

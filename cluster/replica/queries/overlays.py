@@ -162,7 +162,7 @@ class Overlays:
         return Overlay(parts, b"", self.core.incarnations()), after
 
     def _begin(self, bucket: int, table: bytes) -> _Part:
-        system = self.core.timeline(system_timeline(bucket))
+        system = self.core.timelines.of(system_timeline(bucket))
         part = _Part(bucket, self.links.of_table(bucket, table), system.chosen, after=system.last_write_batch)
         if system.record is not None:
             part.add_open(system.key, system.chosen + 1)
@@ -211,7 +211,7 @@ class Overlays:
                 if not step.following or part.size >= most_bytes or part.looked >= most_timelines:
                     return step.following
             yield
-            if self.core.timeline(system).chosen != part.system_version:
+            if self.core.timelines.of(system).chosen != part.system_version:
                 return None
         raise AssertionError("the last step has no cursor")
 
@@ -225,13 +225,13 @@ class Overlays:
         while True:
             keys, _, at, _ = yield from meta_rows_of_table(core, prefix[4:], [part.bucket], at, _META_ROWS_AT_ONCE)
             yield from announce(core, named := list(filter(windows.holds, keys)), (ITEM,), high=b"\0")
-            if core.timeline(system).chosen != part.system_version:
+            if core.timelines.of(system).chosen != part.system_version:
                 return None
             for key in self._take_unchanged(named, windows, part):
                 reading = _Timeline(self.core, key, windows)
-                self.core.set_subject(key)
+                self.core.isolation.set_subject(key)
                 pinned = yield from read_pinned(reading.read)
-                self.core.subject = b""
+                self.core.isolation.subject = b""
                 if pinned.system_version != part.system_version:
                     return None
                 part.after = max(part.after, pinned.last_write_batch)
@@ -248,18 +248,18 @@ class Overlays:
         """Add those of some timelines with blocks that their state fully describes. Return the others."""
         core, spans, busy = self.core, {}, []
         for key in keys:
-            core.set_subject(key)
+            core.isolation.set_subject(key)
             low, high = windows.span(key)
             spans[key] = timestamp_floor(low), timestamp_floor(high)
-        core.subject = b""
+        core.isolation.subject = b""
         states, with_rows = states_of(core, keys), first_names(core, spans)
         for key, state in zip(keys, states, strict=True):
-            core.subject = key
+            core.isolation.subject = key
             if key in with_rows or (isinstance(state, Timeline) and state.record is not None):
                 busy.append(key)
             else:
                 part.add(key, windows.hidden_by(key, state.wiped, state.deleted_spans), [])
-        core.subject, part.after = b"", max(part.after, last_batch(states))
+        core.isolation.subject, part.after = b"", max(part.after, last_batch(states))
         return busy
 
 
@@ -338,8 +338,8 @@ class _Timeline:
     def read(self, whole: bool) -> Slices[PinnedTimeline | None]:
         """Read it as of the version that the result names; None if rows of that version may have been removed."""
         core = self._core
-        timeline = core.timeline(self._key)
-        system = core.timeline(system_timeline(int.from_bytes(self._key[:4], "big")))
+        timeline = core.timelines.of(self._key)
+        system = core.timelines.of(system_timeline(int.from_bytes(self._key[:4], "big")))
         pinned = PinnedTimeline(core, timeline, system, timeline.chosen)
         record = timeline.record
         self.items = []

@@ -76,10 +76,10 @@ class PiecesAnswer:
     def read(self, now: float) -> Pieces:
         core, request, rows = self._core, self._request, self._rows
         served = [index for index in range(len(request.timelines)) if self._chosen[index] >= 0]
-        core.load([request.timelines[index] for index in served])
+        core.timelines.load([request.timelines[index] for index in served])
         heads = [head for index in served if (head := self._head(index, now))]
         self._merge(sorted(heads, reverse=True))
-        core.subject = b""
+        core.isolation.subject = b""
         core.counters.add("pieces", len(served))
         facts = pack_i64(self._chosen), pack_i64(self._horizons), core.summaries.horizon_hash
         places, counts = pack_u32(list(self._counts)), pack_u32(list(self._counts.values()))
@@ -88,8 +88,8 @@ class PiecesAnswer:
 
     def _head(self, index: int, now: float) -> _Head | None:
         """Set the low of a timeline without any items. Return its head if it may have some to add."""
-        self._core.subject = key = self._request.timelines[index]
-        timeline, bound = self._core.timeline(key), self._request.bounds[index]
+        self._core.isolation.subject = key = self._request.timelines[index]
+        timeline, bound = self._core.timelines.of(key), self._request.bounds[index]
         links = self._reads.links_of(timeline, now)
         if links is None:
             self._chosen[index] = -1
@@ -134,7 +134,7 @@ class PiecesAnswer:
         """Add the newest items of a timeline from `least` on, where it has no blocks."""
         rows, request, start = self._rows, self._request, len(self._rows.keys)
         timeline, span = head.timeline, (request.bounds[head.at], least)
-        self._core.subject = timeline.key
+        self._core.isolation.subject = timeline.key
         reached = add_newest(self._core, rows, timeline, head.blocks.may_hold, span, request.limit) or least
         assert max(rows.versions[start:], default=0) <= timeline.chosen, "A reader sees an item's newest chosen row"
         rows.drop_tombstones(start)

@@ -106,7 +106,7 @@ class ShortStates:
         states = dict(zip(keys, states_of(core, keys), strict=True))
         # Only the log has the origin of a timeline whose meta row has no ballot.
         vague = [key for key, one in states.items() if one.ballot == NO_BALLOT and one.log_low <= one.chosen]
-        states |= {timeline.key: timeline for timeline in core.read_absent(vague)}
+        states |= {timeline.key: timeline for timeline in core.timelines.read_absent(vague)}
         self._untried = {
             key: state
             for key, state in states.items()

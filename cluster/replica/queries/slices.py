@@ -51,12 +51,12 @@ class PinnedTimeline:
         an erasure, and eviction follows a link. A link that was read must not miss its tombstone.
         """
         core = self._core
-        timeline = core.read_only(self.key)
+        timeline = core.timelines.read_only(self.key)
         return (
             timeline.floor <= self.version
             and timeline.wiped == self.wiped
             and timeline.deleted_spans == self.deleted_spans
-            and core.timeline(self._system_key).chosen == self.system_version
+            and core.timelines.of(self._system_key).chosen == self.system_version
             and (self.key != self._system_key or core.links_dropped == self._links_dropped)
         )
 

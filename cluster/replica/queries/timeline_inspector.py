@@ -97,8 +97,8 @@ class _Inspection:
         """Return the answer; None if rows of the version may have been removed during the read."""
         core, message = self._core, self._message
         bucket, table, owner = split_timeline(message.timeline)
-        timeline = core.timeline(message.timeline)
-        pinned = PinnedTimeline(core, timeline, core.timeline(system_timeline(bucket)), timeline.chosen)
+        timeline = core.timelines.of(message.timeline)
+        pinned = PinnedTimeline(core, timeline, core.timelines.of(system_timeline(bucket)), timeline.chosen)
         links = self._index.of_table(bucket, table)
         named: list[LinkFacts] = []
         left_out = 0

@@ -16,7 +16,7 @@ _GAP_ENTRIES = 10  # looking for the end of a gap costs as much as reading so ma
 
 def waiting_changes(core: Core, step: LogStep, key: bytes, version: int, since_us: int) -> TimelineChanges:
     """Return the next entries for a group that has existed since a time; else STALE, with where they resume."""
-    timeline = core.timeline(key)
+    timeline = core.timelines.of(key)
     if since_us > core.wall_us() + CLOCK_TOLERANCE_US:
         since_us = 0  # the clocks were wrong then
     earliest_us = max(since_us, core.kept.oldest_us())

@@ -101,18 +101,18 @@ class Watchers:
                 f"a WatchChanges names {len(versions)} timelines, the limit is {TIMELINES_PER_REQUEST}",
                 limit=TIMELINES_PER_REQUEST,
             )
-        self._core.load(message.timelines)
+        self._core.timelines.load(message.timelines)
         found = [self._version_of(key) for key in message.timelines]
         watcher = self._watchers.get(message.watcher)
         if watcher is None and not message.begins:
-            self._core.reply(reply_id, WatchedChanges([], is_known=False))
+            self._core.outbox.reply(reply_id, WatchedChanges([], is_known=False))
             return
         self._require_room(watcher, message)
         if watcher is not None and message.begins:
             self._forget(watcher)
             watcher = None
         if message.begins and not found:
-            self._core.reply(reply_id, WatchedChanges([]))
+            self._core.outbox.reply(reply_id, WatchedChanges([]))
             return
         if watcher is None:
             watcher = self._watchers[message.watcher] = _Watcher(message.watcher)
@@ -128,9 +128,9 @@ class Watchers:
     def _version_of(self, key: bytes) -> int | None:
         """Return the version of a timeline, None if it is in quarantine. Raises InvalidRequest for an invalid key."""
         try:
-            return self._core.timeline(key).chosen
+            return self._core.timelines.of(key).chosen
         except Unavailable as error:
-            self._core.isolate(key, error)
+            self._core.isolation.isolate(key, error)
             return None
 
     def _require_room(self, watcher: _Watcher | None, message: WatchChanges) -> None:
@@ -174,7 +174,7 @@ class Watchers:
     def _forget(self, watcher: _Watcher) -> None:
         """Drop a watcher, and answer its request."""
         if watcher.reply_id:
-            self._core.reply(watcher.reply_id, WatchedChanges([]))
+            self._core.outbox.reply(watcher.reply_id, WatchedChanges([]))
         for key in list(watcher.sent):
             self._leave(watcher, key)
         self._ready.pop(watcher.name, None)
@@ -215,10 +215,10 @@ class Watchers:
                 try:
                     changes = step.read(key, watcher.sent[key])
                 except Exception as error:
-                    self._core.isolate(key, error)
+                    self._core.isolation.isolate(key, error)
                     changes = TimelineChanges(key, MISPLACED, 0, [])  # the watcher goes to another replica
                 if changes is None or (
-                    changes.entries and changes.entries[-1].version == self._core.timeline(key).chosen
+                    changes.entries and changes.entries[-1].version == self._core.timelines.of(key).chosen
                 ):
                     del watcher.news[key]
                 if changes is None:
@@ -239,7 +239,7 @@ class Watchers:
         """Answer the waiting request of a watcher, if there is one."""
         self._ready.pop(watcher.name, None)
         if watcher.reply_id:
-            self._core.reply(watcher.reply_id, WatchedChanges(sent or [], is_alone=self._is_alone))
+            self._core.outbox.reply(watcher.reply_id, WatchedChanges(sent or [], is_alone=self._is_alone))
             watcher.reply_id, watcher.due = 0, now + KEPT_S
             self.due = min(self.due, watcher.due)
 
@@ -283,7 +283,7 @@ class LogStep:
         self.entries += 1
         if bucket_of(key) not in core.owned:
             return TimelineChanges(key, MISPLACED, 0, [])
-        timeline = core.timeline(key)
+        timeline = core.timelines.of(key)
         if version >= timeline.chosen:
             return None
         if version < timeline.floor:
@@ -335,7 +335,7 @@ def expired_since(core: Core, key: bytes, number: int) -> bytes:
 
     The horizon may be lower by now, while the log has these items until their rows are removed.
     """
-    spans = core.timeline(key).deleted_spans
+    spans = core.timelines.of(key).deleted_spans
     if not spans or spans[0].low or spans[0].version < number:
         return b""
     encoded = core.engine.get(log_key(key, spans[0].version + 1))

@@ -39,6 +39,7 @@ from .expiry import Expiry
 from .replica_state import ReplicaState
 from .row_kinds import SUMMARY, TASK, end_of
 from .sink_bounds import table_prefix
+from .timeline_cache import TimelineCache
 
 SETTLE_AFTER_S = 0.05  # how long a horizon may stay in doubt while readers ask, before this replica settles it
 
@@ -69,8 +70,8 @@ class BucketSummaries:
     `newest_sunk`: by bucket and table, the greatest timestamp in any block, once an append has asked for it.
     """
 
-    def __init__(self, core: ReplicaState, expiry: Expiry) -> None:
-        self._core = core
+    def __init__(self, core: ReplicaState, expiry: Expiry, cache: TimelineCache) -> None:
+        self._core, self._cache = core, cache
         self._expiry = expiry
         self.known: dict[bytes, TableSummary] = {}
         self.stale: dict[int, int] = {}
@@ -118,7 +119,7 @@ class BucketSummaries:
 
     def settled(self, bucket: int) -> None:
         """Record that a task of the bucket is done, and that its summary reflects all that is applied."""
-        if self._core.timeline(system_timeline(bucket)).accepted == NO_BALLOT:
+        if self._cache.of(system_timeline(bucket)).accepted == NO_BALLOT:
             self.stale.pop(bucket, None)
             self._doubted.pop(bucket, None)
             self.moving.discard(bucket)
@@ -203,7 +204,7 @@ class BucketSummaries:
         """Return whether a horizon of the table was accepted here but is not known to be chosen."""
         if bucket not in self.stale:
             return False
-        record = self._core.timeline(system_timeline(bucket)).record
+        record = self._cache.of(system_timeline(bucket)).record
         return record is not None and table in horizons_in(record.keys)
 
     def doubted(self, bucket: int, now: float) -> bool:

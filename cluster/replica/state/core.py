@@ -1,4 +1,4 @@
-"""What the parts of a replica share: its state, and the records kept about it for the sink and for peers."""
+"""What the parts of a replica share: its state, its timelines, timers and outbox, and the records kept about it."""
 
 from __future__ import annotations
 
@@ -7,40 +7,69 @@ from typing import Any
 from ...timelines.version_bases import VersionBases
 from .bucket_summaries import BucketSummaries
 from .expiry import Expiry
+from .held_messages import HeldMessages
 from .held_tails import HeldTails
 from .held_versions import HeldVersions
+from .isolation import Isolation
 from .journal import Journal
 from .kept_changes import KeptChanges
 from .log_archive import LogArchive
+from .meta_rows import MetaRows
+from .outbox import Outbox
 from .replica_state import ReplicaState
 from .sink_bounds import SinkBounds
 from .staging import Staging
+from .timeline_cache import TimelineCache
+from .timers import Timers
 from .trim_queue import TrimQueue
 from .wipes import Wipes
 
 
 class Core(ReplicaState):
-    """`ReplicaState` with its records on disk. Each is updated in the same batch as the change that it describes."""
+    """`ReplicaState` with its parts."""
 
     def __init__(self, **arguments: Any) -> None:
         """Take the same arguments as `ReplicaState`."""
         super().__init__(**arguments)
-        self.staging = Staging(self)  # first: the others may read rows
+        self.isolation = Isolation(self, is_on=arguments.get("quarantine") is not None)
+        self.outbox = Outbox(self)
+        self.held_messages = HeldMessages(self)
+        self.meta_rows = MetaRows(self, self.isolation)
+        self.timelines = TimelineCache(self, self.isolation, self.meta_rows, self.held_messages)
+        self.timers = Timers(self.timelines.served)
+        # BEGIN former names
+        self.timeline, self.read_only = self.timelines.of, self.timelines.read_only
+        self.chosen_of, self.holds, self.peek = self.timelines.chosen_of, self.timelines.holds, self.timelines.peek
+        self.occupied, self.in_memory = self.timelines.occupied, self.timelines.in_memory
+        self.reply, self.replies, self.isolate = self.outbox.reply, self.outbox.replies, self.isolation.isolate
+        self.save_all_meta, self.set_subject = self.meta_rows.save_all, self.isolation.set_subject
+        self.even_in_quarantine, self.evict = self.timelines.even_in_quarantine, self.timelines.evict
+        self.shrink = self.timelines.shrink
+        # END former names
+
+        # Records on disk. Each is updated in the same batch as the change that it describes.
+        self.staging = Staging(self)  # first: the others may read rows of items
         self.tails = HeldTails(self)
         self.archive = LogArchive(self)
         self.kept = KeptChanges(self)
-        self.journal = Journal(self)
+        self.journal = Journal(self, self.timelines, self.meta_rows, self.isolation)
         self.trim_queue = TrimQueue(self, self.journal)
         self.held_versions = HeldVersions(self)
         self.bases = VersionBases({})  # as in the topology
         self.cluster_version = 0  # likewise
         self.links_dropped = 0  # how often tombstones of system timelines were dropped
         self.sink_bounds = SinkBounds(self)
-        self.expiry = Expiry(self, self.sink_bounds)
-        self.wipes = Wipes(self, self.trim_queue.note)
-        self.summaries = BucketSummaries(self, self.expiry)
-        self.on_touched, self.on_meta_saved = self.journal.note, self.journal.meta_saved
+        self.expiry = Expiry(self, self.sink_bounds, self.timelines, self.isolation)
+        self.wipes = Wipes(self, self.trim_queue.note, self.isolation)
+        self.summaries = BucketSummaries(self, self.expiry, self.timelines)
+        self.on_touched, self.meta_rows.on_all_saved = self.journal.note, self.journal.meta_saved
         self.engine.before_commit = self._before_commit
+
+    # BEGIN former names
+    subject = property(lambda self: self.isolation.subject, lambda self, key: setattr(self.isolation, "subject", key))
+    relearned_bytes = property(lambda self: self.timelines.relearned_bytes)
+    messages = property(lambda self: self.outbox.messages)
+    # END former names
 
     def replace_row(self, name: bytes, row: bytes) -> None:
         """Overwrite a row so that erasure rewrites the files with its earlier content: it goes by deletions."""
@@ -55,8 +84,6 @@ class Core(ReplicaState):
             self.trim_queue.write_row()
             self.journal.write_row()
         except Exception:
-            self.isolates_errors, self.is_half_written = (
-                False,
-                True,
-            )  # any read commits, so its timeline is not at fault
+            self.isolation.is_on = False  # any read commits, so its timeline is not at fault
+            self.is_half_written = True
             raise

@@ -23,6 +23,7 @@ from ...blocks.link import hold_key
 from ...keys import MIN_TIMESTAMP, bucket_of, system_timeline, timestamp_floor
 from ...messages import PUT
 from .engine import NAME
+from .isolation import Isolation
 from .needs import ScanNeeds
 from .replica_state import ReplicaState
 from .row_kinds import EXPIRY, ITEM, end_of
@@ -30,6 +31,7 @@ from .rows import decode_row, prefix_end, rows_prefix, version_of
 from .sink_bounds import SinkBounds, table_prefix_of
 from .slice_budget import SliceBudget
 from .timeline import Timeline
+from .timeline_cache import TimelineCache
 
 _SEEKS_PER_SLICE = 30
 
@@ -42,9 +44,9 @@ Settle = Callable[["Timeline", float], None]
 class Expiry:
     """Tables that may still have expired rows, by bucket and table (`sink_bounds.table_prefix`)."""
 
-    def __init__(self, core: ReplicaState, sink_bounds: SinkBounds) -> None:
+    def __init__(self, core: ReplicaState, sink_bounds: SinkBounds, cache: TimelineCache, isolation: Isolation) -> None:
         self.is_paused = False  # every horizon counts as held
-        self._core = core
+        self._core, self._cache, self._isolation = core, cache, isolation
         self._quiet = sink_bounds
         self._floors: dict[bytes, bytes] = {}  # the smallest item key that has not expired
         self._due: dict[bytes, int] = {}  # table prefixes recorded on disk -> how often each was recorded
@@ -138,7 +140,7 @@ class Expiry:
                 place
             )
             # An open entry may be chosen or not, so it can begin a hold, but not end one.
-            is_held = holds or (is_held and version_of(name) > self._core.timeline(system).chosen)
+            is_held = holds or (is_held and version_of(name) > self._cache.of(system).chosen)
         return is_held or self.is_paused
 
     # ---- the task
@@ -179,9 +181,9 @@ class Expiry:
             prefix = rows_prefix(key)
             if row[NAME] < prefix + floor:
                 try:
-                    is_complete &= yield from self._free(self._core.timeline(key), prefix + floor, now, delete, settle)
+                    is_complete &= yield from self._free(self._cache.of(key), prefix + floor, now, delete, settle)
                 except Exception as error:
-                    self._core.isolate(key, error)
+                    self._isolation.isolate(key, error)
                     is_complete = False
             at = prefix_end(prefix)
             if seeks % _SEEKS_PER_SLICE == 0:
@@ -217,12 +219,12 @@ class Expiry:
         if not kept:
             self._left.discard(timeline.key)
         elif timeline.key in self._left:
-            settle(self._core.timeline(timeline.key), now)  # after a restart, maybe no replica knows it is chosen
+            settle(self._cache.of(timeline.key), now)  # after a restart, maybe no replica knows it is chosen
         else:
             self._left.add(timeline.key)
         return not kept
 
     def _delete(self, key: bytes, doomed: list[bytes], delete: Delete) -> None:
         if doomed:
-            delete(self._core.timeline(key), doomed)
+            delete(self._cache.of(key), doomed)
             self._core.counters.add("rows_expired", len(doomed))

@@ -156,7 +156,7 @@ class LinkIndex:
 
     def of_bucket(self, bucket: int) -> BucketLinks:
         """Return all links of a bucket, as of what this replica has applied."""
-        system = self.core.timeline(system_timeline(bucket))
+        system = self.core.timelines.of(system_timeline(bucket))
         if bucket not in self.core.owned:
             return self._read(system, None)  # its rows may be partly deleted, and return later with the same version
         if bucket in self.core.summaries.replaced:
@@ -205,7 +205,7 @@ class LinkIndex:
         """Return the head of a table's directory; None if the caller is to use the bucket's links instead."""
         if bucket in self._buckets or bucket not in self.core.owned:
             return None
-        system = self.core.timeline(system_timeline(bucket))
+        system = self.core.timelines.of(system_timeline(bucket))
         head = decode_head(self.core.engine.get(head_key(place)))
         head = head if head is not None and head.version == system.chosen else None
         if head is None or self.nbytes + head.bucket_bytes <= self.core.settings.link_cache_bytes:
@@ -236,7 +236,7 @@ class LinkIndex:
 
     def refresh(self, bucket: int) -> None:
         """Update the bucket's summary to what this replica has applied."""
-        version = self.core.timeline(system_timeline(bucket)).chosen
+        version = self.core.timelines.of(system_timeline(bucket)).chosen
         if self.core.summaries.stale.get(bucket, -1) != version:
             found = self.of_bucket(bucket)
             tables = [(name, its.horizon, min(its.starts, default=MAX_TIMESTAMP)) for name, its in found.tables.items()]
@@ -255,7 +255,7 @@ class LinkIndex:
         except ProtocolError:
             raise  # a link of a later format
         except Exception as error:
-            self.core.isolate(system, error)
+            self.core.isolation.isolate(system, error)
             self.core.quarantine.require_free(system)
 
     def _parse(self, system: Timeline, known: BucketLinks | None) -> BucketLinks:

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from .core import Core
 from .engine import NAME, VALUE
-from .replica_state import ReplicaState
 from .row_kinds import ITEM
 from .rows import prefix_end, rows_prefix
 from .timeline import Timeline
@@ -41,7 +41,7 @@ class OldestRows(NamedTuple):
     cost: int
 
 
-def oldest_rows(core: ReplicaState, place: bytes, at: bytes, stop: bytes, until: bytes, *, load: bool) -> OldestRows:
+def oldest_rows(core: Core, place: bytes, at: bytes, stop: bytes, until: bytes, *, load: bool) -> OldestRows:
     """Return the rows with item keys below `stop` of a table in a bucket (`place`), from the name `at` on.
 
     `until`: the slice ends at this timeline at the latest. `load`: keep the timelines in memory, as an answer with
@@ -72,11 +72,11 @@ def oldest_rows(core: ReplicaState, place: bytes, at: bytes, stop: bytes, until:
             read[prefix[len(ITEM) :]] = rows, bool(following)
         at = prefix_end(prefix)
     if load:
-        core.load(list(read))
-    absent = {} if load else {timeline.key: timeline for timeline in core.read_absent(list(read))}
+        core.timelines.load(list(read))
+    absent = {} if load else {timeline.key: timeline for timeline in core.timelines.read_absent(list(read))}
     found = []
     for key, (rows, has_more) in read.items():
-        if (timeline := absent.get(key) or core.peek(key)) is None:
+        if (timeline := absent.get(key) or core.timelines.peek(key)) is None:
             at, is_stuck = max(start, rows_prefix(key)), True
             break
         found.append(OldRows(timeline, rows, has_more))

@@ -26,6 +26,7 @@ from ...blocks.link import Link
 from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, split_timeline, timeline_hash
 from ...timelines.deleted_spans import DeletedSpans, decode_spans, encode_spans
 from .engine import NAME
+from .isolation import Isolation
 from .replica_state import ReplicaState
 from .row_kinds import HELD, WIPED, end_of
 from .rows import prefix_end
@@ -38,9 +39,9 @@ _BYTES_PER_SLICE = 16 << 10
 class Wipes:
     """Wipe records of one replica. `held`: number of `W` rows by bucket and table (`sink_bounds.table_prefix`)."""
 
-    def __init__(self, core: ReplicaState, visit: Callable[[bytes], None]) -> None:
+    def __init__(self, core: ReplicaState, visit: Callable[[bytes], None], isolation: Isolation) -> None:
         """`visit`: schedules a visit to a timeline whose deleted spans may be needless now (`TrimQueue.note`)."""
-        self._core = core
+        self._core, self._isolation = core, isolation
         self._visit = visit
         self.held: dict[bytes, int] = {}
         for name, _ in core.engine.scan(HELD, end_of(HELD)):
@@ -74,7 +75,7 @@ class Wipes:
             try:
                 self._check(notes, links)
             except Exception as error:
-                if not self._core.can_isolate(error):
+                if not self._isolation.can_isolate(error):
                     raise
                 self._check_each(notes, links)
             at = WIPED + part[-1][NAME] + b"\x00"
@@ -97,7 +98,7 @@ class Wipes:
             try:
                 self._check([(timeline, note)], links)
             except Exception as error:
-                self._core.isolate(timeline, error)
+                self._isolation.isolate(timeline, error)
 
     def forget(self, timeline: bytes) -> None:
         """Update the count after the `W` row of a timeline was deleted."""

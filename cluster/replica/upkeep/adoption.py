@@ -86,13 +86,13 @@ def _drop_votes(core: Core) -> Iterator[float]:
         yield bucket_of(cursor.ljust(4, b"\0")) / core.buckets
         versions, cursor = resting_versions(core, cursor)
         for key in [key for key, version in versions.items() if version < 0]:
-            timeline = core.read_only(key)
+            timeline = core.timelines.read_only(key)
             if timeline.record is not None:
                 acceptor.forget(timeline)
                 if is_system(key):  # its bucket's summary waits for a task
                     core.engine.put(task_key(key, timeline.chosen), b"")
             timeline.promised = NO_BALLOT
-            core.save_meta(timeline)  # the open record may have been the only proof of its version
+            core.meta_rows.save(timeline)  # the open record may have been the only proof of its version
         core.engine.commit()
 
 

@@ -68,7 +68,7 @@ def update_directories(core: Core, index: LinkIndex, bucket: int) -> Iterator[bo
     slices += [_remove(core, place, frozenset()) for place in _stored_places(core, bucket) if place not in places]
     for _ in chain(*slices):
         yield True
-        if core.timeline(system_timeline(bucket)).chosen != links.version:
+        if core.timelines.of(system_timeline(bucket)).chosen != links.version:
             return
 
 

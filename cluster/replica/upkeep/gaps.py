@@ -117,8 +117,8 @@ def _revisit(core: Core, low: bytes, high: bytes) -> None:
         for saved, record in zip(timelines, following, strict=True):
             timeline = saved
             if record is not None and not covers(without_votes, saved.key):
-                timeline = core.read_only(saved.key)
-                core.save_meta(timeline)
+                timeline = core.timelines.read_only(saved.key)
+                core.meta_rows.save(timeline)
             for entry in _entries_with_tasks(core, timeline):
                 core.engine.put(task_key(timeline.key, entry), b"")
         at = rows[-1][NAME] + b"\0"

@@ -188,7 +188,7 @@ class Maintenance:
             logger.warning("background work %r is postponed: %s", self._current, error)
             done = False
         except Exception as error:
-            self.core.isolate(self._subject(), error)
+            self.core.isolation.isolate(self._subject(), error)
             self._abandon_task()
             return bool(self._ready)
         if done is None:
@@ -212,7 +212,7 @@ class Maintenance:
     def _task(self, name: bytes, now: float) -> Iterator[bool]:
         """Run a task. Yields True after each slice; False when it must be tried again later."""
         key, entry = name[1:-8], log_entry(name)
-        timeline = self.core.timeline(key)
+        timeline = self.core.timelines.of(key)
         if timeline.chosen < entry:
             if timeline.record is not None:
                 # Accepted, but not known to be chosen. After a restart, possibly no replica knows: then settle it.
@@ -224,14 +224,14 @@ class Maintenance:
         if is_system(key):
             # The engine's log preserves order: if an eviction survives a crash, so does the meta row saying that the
             # link is chosen.
-            self.core.save_meta(timeline)
+            self.core.meta_rows.save(timeline)
             bucket = bucket_of(key)
             if entry != NO_ENTRY:
                 yield from self._evict_bucket(bucket, entry, now)
                 yield from self._check_wipes(bucket)
                 self.links.refresh(bucket)
                 self.core.summaries.settled(bucket)
-            if entry in (NO_ENTRY, self.core.timeline(key).chosen):
+            if entry in (NO_ENTRY, self.core.timelines.of(key).chosen):
                 yield from update_directories(self.core, self.links, bucket)
         elif key in self.core.held_versions:
             yield False
@@ -249,7 +249,7 @@ class Maintenance:
 
     def _note_wipe(self, key: bytes) -> None:
         """Record a timeline's wipe and deleted spans for as long as links hold rows of it; see `wipes.py`."""
-        timeline = self.core.timeline(key)
+        timeline = self.core.timelines.of(key)
         if timeline.cleared:
             self.core.wipes.note(key, timeline.wiped, timeline.deleted_spans, self.links.all_of_owner(key))
         else:
@@ -260,7 +260,7 @@ class Maintenance:
     def _clear(self, key: bytes, entry: int) -> Iterator[bool]:
         """Delete the rows that an entry has hidden. What a later one covers is left to the task of that one."""
         prefix = rows_prefix(key)
-        timeline = self.core.timeline(key)
+        timeline = self.core.timelines.of(key)
         if timeline.wiped >= entry - 1:
             yield from self._clear_all(timeline)
         for span in timeline.deleted_spans:
@@ -269,7 +269,7 @@ class Maintenance:
 
     def clear_since(self, key: bytes, entry: int) -> Iterator[bool]:
         """Delete the rows that an entry and all later ones have hidden so far, ahead of their tasks."""
-        prefix, timeline = rows_prefix(key), self.core.timeline(key)
+        prefix, timeline = rows_prefix(key), self.core.timelines.of(key)
         if timeline.wiped >= entry - 1:
             yield from self._clear_all(timeline)
             self._note_wipe(key)
@@ -297,12 +297,12 @@ class Maintenance:
         doomed: list[bytes] = []
         start, budget, rest = len(rows_prefix(key)), SliceBudget(self.core.settings), b""
         for name, row in self.core.engine.scan(low, high):
-            if self.core.timeline(key).hides(name[start:-VERSION_BYTES], version_of(name)):
+            if self.core.timelines.of(key).hides(name[start:-VERSION_BYTES], version_of(name)):
                 doomed.append(name)
             if budget.ends_with(row):
                 rest = name + b"\0"
                 break
-        self._delete(self.core.timeline(key), doomed)
+        self._delete(self.core.timelines.of(key), doomed)
         return rest
 
     def _delete(self, timeline: Timeline, names: list[bytes]) -> None:
@@ -311,7 +311,7 @@ class Maintenance:
         floor = max(timeline.floor, *map(version_of, names))
         self.core.kept.keep(timeline, floor)
         timeline.floor = floor
-        self.core.save_meta(timeline)  # first: a floor that is too high does no harm
+        self.core.meta_rows.save(timeline)  # first: a floor that is too high does no harm
         self.core.trim_queue.note(timeline.key)
         self.core.is_half_written = True  # an older row of an item must not outlast a newer one
         for name in names:
@@ -359,12 +359,12 @@ class Maintenance:
             else:  # each of these fits into the slice: after a pause the rows of the next ones would be outdated
                 found, _, at, is_stuck, _ = oldest_rows(core, place, at, stop, ahead.until, load=False)
                 others = [(old.timeline.key, old.rows[0], old.rows[1:]) for old in plain.evict(found)]
-            core.load([key for key, _, _ in others])
+            core.timelines.load([key for key, _, _ in others])
             for key, first, rows in others:
                 try:
                     complete &= yield from self._evict_timeline(key, links, first, rows, now)
                 except Exception as error:
-                    core.isolate(key, error)
+                    core.isolation.isolate(key, error)
             yield True
         return complete
 
@@ -376,12 +376,12 @@ class Maintenance:
         if len(links) > _FEW_LINKS:  # most of them are older than all its rows, and can be skipped
             needed = self.links.of_table(links[0].bucket, links[0].table).needed.of(owner_hash)
             oldest = split_item_key(first[NAME][len(rows_prefix(key)) : -VERSION_BYTES])[0]
-            if self.core.timeline(key).chosen >= needed:
+            if self.core.timelines.of(key).chosen >= needed:
                 links = [link for link in links if link.window_end > oldest]
         held = [_EvictableRows(rows_prefix(key), link, rule) for link in links for rule in link.rules_of(owner_hash)]
         later = [link.needed_version(owner_hash) for link in links if link.later]
         if held and self._is_behind(
-            self.core.timeline(key), max([evictable.version for evictable in held] + later), now
+            self.core.timelines.of(key), max([evictable.version for evictable in held] + later), now
         ):
             return False
         if held:
@@ -410,7 +410,7 @@ class Maintenance:
 
     def _evict(self, key: bytes, doomed: list[bytes]) -> None:
         if doomed:
-            self._delete(self.core.timeline(key), doomed)
+            self._delete(self.core.timelines.of(key), doomed)
             self.core.counters.add("rows_evicted", len(doomed))
 
     # ---- trim
@@ -442,12 +442,12 @@ class Maintenance:
         if timeline.log_bytes >= settings.log_keep_bytes:
             if self._empty(timeline, timeline.log_split, keep_ids=True) == timeline.log_split:
                 timeline.log_split, timeline.log_bytes = timeline.chosen + 1, 0
-            self.core.save_meta(timeline)
+            self.core.meta_rows.save(timeline)
             self.core.is_half_written = False
         if timeline.chosen - timeline.log_low >= 2 * settings.log_keep_entries:
             first_kept = timeline.chosen - settings.log_keep_entries + 1
             timeline.log_low = self._empty(timeline, first_kept, keep_ids=False)
-            self.core.save_meta(timeline)
+            self.core.meta_rows.save(timeline)
             self.core.is_half_written = False
 
     def _empty(self, timeline: Timeline, first_kept: int, *, keep_ids: bool) -> int:

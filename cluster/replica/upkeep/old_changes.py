@@ -86,9 +86,9 @@ class OldChanges:
         """Return the version of a timeline's last erasure. After a restore, a record may name that of another write."""
         core = self._core
         try:
-            wiped = core.read_only(timeline).wiped if bucket_of(timeline) in core.owned else 0
+            wiped = core.timelines.read_only(timeline).wiped if bucket_of(timeline) in core.owned else 0
         except Exception as error:
-            core.isolate(timeline, error)
+            core.isolation.isolate(timeline, error)
             return 0
         erased = core.kept.erased_at(timeline) if wiped else 0
         return erased if erased <= wiped + 1 else 0

@@ -56,9 +56,9 @@ class OldSegments:
 
     def _wiped(self, timeline: bytes) -> int:
         try:
-            return self._core.read_only(timeline).wiped if bucket_of(timeline) in self._core.owned else 0
+            return self._core.timelines.read_only(timeline).wiped if bucket_of(timeline) in self._core.owned else 0
         except Exception as error:
-            self._core.isolate(timeline, error)
+            self._core.isolation.isolate(timeline, error)
             return 0
 
     def _remove_keys(self, name: bytes, segment: Segment, wiped: int) -> None:

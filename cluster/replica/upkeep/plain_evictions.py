@@ -54,13 +54,13 @@ class PlainEvictions:
                 else:
                     others.append(old)
             except Exception as error:
-                core.isolate(old.timeline.key, error)
+                core.isolation.isolate(old.timeline.key, error)
         for old, floor, records in plans:
             try:
                 core.quarantine.require_free(old.timeline.key)
                 self._delete(old, floor, records)
             except Exception as error:
-                core.isolate(old.timeline.key, error)
+                core.isolation.isolate(old.timeline.key, error)
         return others
 
     def _covered_version(self, old: OldRows) -> int:
@@ -111,7 +111,7 @@ class PlainEvictions:
             timeline.deletions = with_records(core, timeline, enumerate(records.values(), timeline.log_low))
             forget_records(core, timeline, floor, stamp, max([record.written for record in records.values()]))
             core.counters.add("old_entries_deleted", len(records))
-        core.save_meta(timeline)
+        core.meta_rows.save(timeline)
         core.is_half_written, delete = True, core.engine.delete
         for name, _ in old.rows:
             delete(name)

@@ -28,9 +28,9 @@ class ReadAhead:
         """Read ahead for some timelines, each of which is then visited at most once."""
         core = self._core
         keys = [key for key in keys if not is_system(key)]  # visits of other timelines load those into memory
-        self._timelines = {timeline.key: timeline for timeline in core.read_absent(keys)}
+        self._timelines = {timeline.key: timeline for timeline in core.timelines.read_absent(keys)}
         most_bytes = core.settings.slice_bytes // max(1, len(keys))
-        found = filter(None, [core.peek(key) or self._timelines.get(key) for key in keys])
+        found = filter(None, [core.timelines.peek(key) or self._timelines.get(key) for key in keys])
         names = [log_key(timeline.key, entry) for timeline in found for entry in _entries_to_read(timeline, most_bytes)]
         self._records = dict(zip(names, core.engine.get_many(names), strict=True)) if names else {}
 
@@ -39,7 +39,7 @@ class ReadAhead:
 
     def timeline(self, key: bytes) -> Timeline:
         """Return a timeline as `read_only` does."""
-        return self._core.peek(key) or self._timelines.get(key) or self._core.read_only(key)
+        return self._core.timelines.peek(key) or self._timelines.get(key) or self._core.timelines.read_only(key)
 
     def records(self, names: list[bytes]) -> list[bytes | None]:
         """Return the log records with these names."""

@@ -111,13 +111,13 @@ class RowPurger:
         while opens:
             for key, entry in list(opens.items()):
                 try:
-                    timeline = core.timeline(key) if self._is_served(key) else None
+                    timeline = core.timelines.of(key) if self._is_served(key) else None
                     if timeline is None or timeline.chosen >= entry or timeline.record is None:
                         del opens[key]
                     elif settles:
                         self._settle(timeline, self._now)
                 except Exception as error:
-                    core.isolate(key, error)
+                    core.isolation.isolate(key, error)
                 yield True
             again, settles = self._now + SETTLE_AFTER_S, True
             while opens and self._now < again:
@@ -146,13 +146,13 @@ class RowPurger:
             while self._is_served(key) and self._handover.version == version and next(steps, False):
                 yield True
         except Exception as error:
-            self._core.isolate(key, error)
+            self._core.isolation.isolate(key, error)
 
     def _is_applied(self, key: bytes, entry: int) -> bool:
         try:
-            return self._is_served(key) and entry <= self._core.read_only(key).chosen
+            return self._is_served(key) and entry <= self._core.timelines.read_only(key).chosen
         except Exception as error:
-            self._core.isolate(key, error)
+            self._core.isolation.isolate(key, error)
             return False
 
     def _is_served(self, key: bytes) -> bool:

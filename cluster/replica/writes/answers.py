@@ -97,7 +97,7 @@ class Answers:
             outcomes, versions = bytes(job.outcomes), pack_i64(job.versions)
             rest = job.appended or [], job.popped or {}, job.differed or []
             answer = Settled(outcomes, versions) if job.settle else Written(outcomes, versions, *rest)
-            self.core.reply(job.reply_id, answer, job.after)
+            self.core.outbox.reply(job.reply_id, answer, job.after)
 
 
 def _report_popped(waiter: Waiter, popped: bytes) -> None:

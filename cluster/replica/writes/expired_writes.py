@@ -122,7 +122,7 @@ class ExpiredWrites:
                 return OutOfBounds(EXPIRED, limit)
             if not core.summaries.in_doubt(bucket, table):
                 return None
-            system = core.timeline(system_timeline(bucket))
+            system = core.timelines.of(system_timeline(bucket))
             row = core.engine.get(row_key(system.key, horizon_key(table), system.chosen + 1))
         except TimeTierError:  # the bucket's links can't be read
             return _ASK_ANOTHER

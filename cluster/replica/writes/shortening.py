@@ -136,9 +136,9 @@ class Shortening:
                 if group and (ready := self._ready(timeline, keep, group, now)):
                     return ready
             except StillSearching:
-                self._core.wake_at(now + SEARCH_PAUSE_S, timeline)
+                self._core.timers.wake_at(now + SEARCH_PAUSE_S, timeline)
             if (holder := self._holder(timeline, now)) is not None:
-                self._core.wake_at(holder.holds_until, timeline)
+                self._core.timers.wake_at(holder.holds_until, timeline)
                 break
         return []
 
@@ -193,7 +193,7 @@ class Shortening:
         if count.items.keep.appends:
             if now >= count.read_at + count.patience_s:
                 return group
-            self._core.wake_at(count.read_at + count.patience_s, timeline)
+            self._core.timers.wake_at(count.read_at + count.patience_s, timeline)
         return []
 
     def _end(
@@ -203,7 +203,7 @@ class Shortening:
         self._forget(count)
         for waiter in group:
             self._answers.drop(timeline, waiter, UNKNOWN if waiter.sent else outcome, timeline.chosen)
-        self._core.wake_at(now, timeline)
+        self._core.timers.wake_at(now, timeline)
         return []
 
     def is_behind(self, timeline: Timeline, keep: KeepLast) -> bool:
@@ -343,7 +343,7 @@ class Shortening:
         """Take the answer to one of `reads`: the part, or the outcome of a read that has failed."""
         if self._counts.get((count.timeline, count.items.keep)) is not count:
             return
-        timeline = self._core.peek(count.timeline)
+        timeline = self._core.timelines.peek(count.timeline)
         count.reads += 1
         count.slowest_read_s = max(count.slowest_read_s, now - count.read_at)
         if isinstance(found, int):
@@ -355,7 +355,7 @@ class Shortening:
         if timeline is not None:
             count.items.follow(self._core.engine, timeline)  # while the log still has the entries
             self._notify(timeline, count, now)
-            self._core.wake_at(now, timeline)
+            self._core.timers.wake_at(now, timeline)
 
     def _notify(self, timeline: Timeline, count: PendingCount, now: float) -> None:
         """From time to time, tell all who wait for a long count to ask again: else they would try another replica."""

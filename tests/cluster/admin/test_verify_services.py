@@ -210,7 +210,7 @@ def test_a_timeline_that_one_replica_lacks_is_found_and_fetched(tmp_path: Path) 
             assert first.ok or [(d.timeline, d.kind, d.outliers) for d in first.differences] == [(VICTIM, BEHIND, (2,))]
             assert (await compare(cluster, mend=True)).ok
             replicas = [service._life.replica for service in cluster.services.values()]
-            assert len({replica.core.timeline(VICTIM).chosen for replica in replicas if replica is not None}) == 1
+            assert len({replica.core.timelines.of(VICTIM).chosen for replica in replicas if replica is not None}) == 1
 
     virtual_time.run(asyncio.wait_for(body(), 600))
 

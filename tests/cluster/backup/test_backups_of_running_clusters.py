@@ -267,8 +267,8 @@ def test_what_a_lagging_replica_lacks_is_in_the_backup(tmp_path: Path) -> None:
             assert {timeline: page[0] for timeline, page in expected.items()} == acknowledged
             lagging = old.storage["storage-0-0"]._life.replica
             assert lagging is not None
-            assert max(lagging.core.chosen_of([known])) < 2
-            assert not any(lagging.core.chosen_of(fresh))
+            assert max(lagging.core.timelines.chosen_of([known])) < 2
+            assert not any(lagging.core.timelines.chosen_of(fresh))
             await take(old, target, "one")  # which asks storage-0-0 first
             for peer in (1, 2):
                 old.network.cut("client", f"storage-0-{peer}")
@@ -302,7 +302,7 @@ def test_a_first_write_that_no_replica_at_hand_knows_to_be_chosen_is_in_the_back
             old.network.heal()
             old.network.register("storage-0-0", handle)
             replicas = [old.storage[f"storage-0-{number}"]._life.replica for number in (0, 2)]
-            assert [replica and replica.core.timeline(timeline).chosen for replica in replicas] == [0, 0]
+            assert [replica and replica.core.timelines.of(timeline).chosen for replica in replicas] == [0, 0]
             await take(old, target, "one")  # which asks storage-0-0 first, and storage-0-2 what else there is
         async with ScriptedCluster(tmp_path / "b", name="b") as new:
             await restore_backup(new.view, new.client, new, target, find_backup(target, None), settings=QUICK)

@@ -188,7 +188,7 @@ def test_a_file_is_dropped_if_the_replica_has_heard_of_one_of_its_timelines(back
         async with Watched(tmp_path) as new:
 
             async def load() -> None:
-                new.replica(A).core.timeline(new.buffered(A)[0])
+                new.replica(A).core.timelines.of(new.buffered(A)[0])
 
             new.before = load
             await new.restore(backup)

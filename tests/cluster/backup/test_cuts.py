@@ -240,7 +240,9 @@ def test_a_replaced_replica_that_still_runs_is_in_no_majority(tmp_path: Path) ->
 def test_a_replica_abstains_only_for_the_timelines_in_its_quarantine(tmp_path: Path) -> None:
     async def steps(cluster):
         def fail(replica, owner):
-            replica_of(cluster, f"storage-0-{replica}").core.isolate(timeline_key(b"t", owner, 256), KeyError("a bug"))
+            replica_of(cluster, f"storage-0-{replica}").core.isolation.isolate(
+                timeline_key(b"t", owner, 256), KeyError("a bug")
+            )
 
         for replica in range(3):
             fail(replica, OWNERS[replica].encode())
@@ -390,7 +392,7 @@ def test_a_purge_that_waits_for_something_else_ends_no_cut(tmp_path: Path) -> No
         purger = cluster.storage["storage-0-0"]._purger
         cut = await cluster.run(take_cut(cluster.store.view, all_buckets(cluster)))
         await cluster.table.delete_timeline(OWNERS[0])
-        replica_of(cluster, "storage-0-0").core.isolate(timeline_key(b"t", b"any", 256), KeyError("a bug"))
+        replica_of(cluster, "storage-0-0").core.isolation.isolate(timeline_key(b"t", b"any", 256), KeyError("a bug"))
         await cluster.client.call("storage-0-0", Purge(b"ticket"), 1)
         await asyncio.sleep(2)
         purger._compactions.ask_for_sweep(0)  # any job that replaces files

@@ -512,7 +512,9 @@ def test_a_sink_at_work_does_not_make_an_empty_cluster_count_as_used(tmp_path: P
                 new.network.cut(*(f"storage-0-{replica}" for replica in pair))
             record = asyncio.create_task(new.put(run_timeline(new.topology.buckets), {item_key(0, b"run"): b"{}"}))
             replicas = [service._life.replica for service in new.storage.values()]
-            await wait_for(lambda: any(r and r.core.in_memory() for r in replicas), "the write to be under way")
+            await wait_for(
+                lambda: any(r and r.core.timelines.in_memory() for r in replicas), "the write to be under way"
+            )
             for node in new.storage:
                 facts = await new.client.call(node, AskRestore(), 5.0)
                 assert isinstance(facts, RestoreFacts)

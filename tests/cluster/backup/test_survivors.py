@@ -111,7 +111,7 @@ def test_acknowledged_writes_that_the_survivor_has_only_accepted_are_kept(
         await cluster.table.delete_range(cut, before=3)
         await asyncio.sleep(0.01)
         replica = cluster.storage[SURVIVOR]._life.replica
-        assert replica and all(replica.core.timeline(timeline_of(cluster, owner)).record for owner in owners)
+        assert replica and all(replica.core.timelines.of(timeline_of(cluster, owner)).record for owner in owners)
 
     async def after(cluster: ClockedCluster) -> None:
         found = [await cluster.values(owner) for owner in [*owners_of_the_lost(cluster, 4), "large"]]

@@ -211,7 +211,9 @@ def test_a_store_that_fits_memory_writes_no_file_and_a_proof_brings_new_items(tm
         await world.tiers.agree()
         cores = [node._life.replica.core for node in world.tiers.storage.services.values()]
         key = timeline_key(b"t", OWNERS[0].encode(), world.tiers.store.buckets)
-        await wait_for(lambda: all(core.peek(key).last_write_batch <= core.durable for core in cores), "the flushes")
+        await wait_for(
+            lambda: all(core.timelines.peek(key).last_write_batch <= core.durable for core in cores), "the flushes"
+        )
         page = await world.table.timeline(OWNERS[0])
         assert [item.timestamp - NOW_US for item in page.items] == [3, 1, 0] and page.version == 3
         assert world.totals["batch_items"] == before and not world.open_files()

@@ -75,7 +75,9 @@ async def put_on_all(cluster: ScriptedCluster, *owners: bytes, table: str = "t")
     """Write, and wait until no replica has anything left to add to its journal."""
     written = await put(cluster, *owners, table=table)
     keys, versions = [cluster.key(table, owner) for owner in owners], list(written.values())
-    await wait_for(lambda: all(replica(cluster, n).core.chosen_of(keys) == versions for n in range(3)), "all replicas")
+    await wait_for(
+        lambda: all(replica(cluster, n).core.timelines.chosen_of(keys) == versions for n in range(3)), "all replicas"
+    )
     return written
 
 
@@ -149,12 +151,12 @@ def test_an_entry_whose_majority_is_completed_by_a_replica_that_dies_is_told(tmp
         life = replica(cluster, proposer).core.life
         value = Value(life, 1, [bytes(16)], bytes((PUT,)), [item_key(1)], [b"v"])
         acceptor = replica(cluster, voter).acceptor
-        acceptor.accept(acceptor.core.timeline(key), (0, life), value)
+        acceptor.accept(acceptor.core.timelines.of(key), (0, life), value)
         if has_gap:
             forget(cluster, voter)
         told = await follower.news() | await follower.news()
         acceptor = replica(cluster, proposer).acceptor
-        timeline = acceptor.core.timeline(key)
+        timeline = acceptor.core.timelines.of(key)
         if not timeline.chosen and timeline.record is None:  # else the follower has had it settled, or nearly
             acceptor.accept(timeline, max((0, life), timeline.promised), value)  # never below a promise
         await cluster.stop_nodes(NODES[proposer])

@@ -146,7 +146,7 @@ def test_appends_can_keep_a_timeline_short(tmp_path: Path) -> None:
         newest = await table.timeline("chat", limit=10)
         assert [item.value for item in newest.items] == [b"24", b"23", b"22", b"21", b"20"]
         timeline = timeline_key(b"t", b"chat", tiers.storage.topology.buckets)
-        assert len(cores_of(tiers)[0].timeline(timeline).deleted_spans) == 1, "each takes the place of those before"
+        assert len(cores_of(tiers)[0].timelines.of(timeline).deleted_spans) == 1, "each takes the place of those before"
 
     run(tmp_path, body)
 

@@ -25,7 +25,7 @@ def cores(cluster):
 
 
 def stored(cluster, owner):
-    return [core.timeline(timeline_key(b"t", owner.encode(), cluster.topology.buckets)) for core in cores(cluster)]
+    return [core.timelines.of(timeline_key(b"t", owner.encode(), cluster.topology.buckets)) for core in cores(cluster)]
 
 
 def shorten_logs(cluster):

@@ -64,7 +64,8 @@ def stored(cluster, owner):
     """Return a timeline as each of its replicas has it."""
     key = timeline_key(b"t", owner.encode(), cluster.topology.buckets)
     return [
-        cluster.storage[name]._life.replica.core.timeline(key) for name in cluster.store.view.routing.storage_order(key)
+        cluster.storage[name]._life.replica.core.timelines.of(key)
+        for name in cluster.store.view.routing.storage_order(key)
     ]
 
 

@@ -159,14 +159,14 @@ def test_timelines_in_quarantine_hold_up_only_their_owners(tmp_path: Path, monke
         await scene.write(owners)
         await scene.cluster.agree()
         for core in scene.cores():
-            core.isolate(scene.cluster.key("t", b"bad"), ZeroDivisionError())
+            core.isolation.isolate(scene.cluster.key("t", b"bad"), ZeroDivisionError())
         page = await scene.calls.changes(lease.partitions, lease.cursor, 0)
         assert dict(page.changed) == {b"good": 1, b"unplaced": 1} and page.more
         assert "quarantine" in (await scene.lag())["unknown"]
 
         positions = Group(scene.store.view, "t", "g").positions
         for core in scene.cores():
-            core.isolate(positions.timelines[positions.partition_of(b"unplaced")], ZeroDivisionError())
+            core.isolation.isolate(positions.timelines[positions.partition_of(b"unplaced")], ZeroDivisionError())
         portions = await scene.calls.read(lease.generation, [Wanted(owner, 1) for owner in owners])
         found = {one.owner: (len(one.changes), "quarantine" in one.problem) for one in portions}
         assert found == {b"bad": (0, True), b"good": (1, False), b"unplaced": (0, True)}

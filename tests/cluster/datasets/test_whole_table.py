@@ -395,10 +395,10 @@ def test_a_scan_asks_no_cache_node_and_loads_no_timeline(tiers: BlockingTiers, m
 
     def loads_nothing(after_s: float) -> bool:
         time.sleep(after_s)
-        on_loop(tiers, lambda: [core._timelines.pop(key, None) for core in cores for key in keys])
+        on_loop(tiers, lambda: [core.timelines.served.pop(key, None) for core in cores for key in keys])
         for selection in Selection(), Selection(oldest=0):
             assert rows_of(watched(tiers, before).batches(selection)) == rows
-        return not any(core.holds(key) for core in cores for key in keys)
+        return not any(core.timelines.holds(key) for core in cores for key in keys)
 
     # For a while after a start, the replicas load timelines for their own work. A scan that did would do so each time.
     assert any(loads_nothing(after_s) for after_s in (0, 0.5, 1, 2, 4, 8, 16))

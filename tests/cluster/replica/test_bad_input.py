@@ -118,7 +118,7 @@ def test_malformed_messages_of_peers_are_passed_over_and_those_beside_them_count
         Fetch(ALICE, 1 << 63),
         Accept(ALICE, 2, ballot, NO_BALLOT, sound),
     )
-    timeline = group.replica(FIRST).core.timeline(ALICE)
+    timeline = group.replica(FIRST).core.timelines.of(ALICE)
     assert (timeline.chosen, timeline.accepted) == (1, ballot)
 
 
@@ -170,9 +170,9 @@ def test_timers_are_bounded_by_timelines_and_not_by_requests() -> None:
     for entry in range(1, 301):
         message = write_message(ALICE, rid(entry), [(entry, b"", b"x")], seen=entry - 1, timeout_ms=60_000)
         assert isinstance(group.call(FIRST, message), Written)
-    assert len(group.replica(FIRST).core._timers) < 20
+    assert len(group.replica(FIRST).core.timers._heap) < 20
     group.run(61)
-    assert not group.replica(FIRST).core._timers
+    assert not group.replica(FIRST).core.timers._heap
 
 
 def test_deadlines_are_kept_by_the_one_timer_of_a_timeline() -> None:
@@ -220,7 +220,7 @@ def test_timelines_leave_memory_though_messages_wait_for_what_they_lack() -> Non
     for number in range(50):
         group.inject(SECOND, FIRST, Prepare(key_of(f"owner{number}"), 5, (1, life)))
     group.run(0.1)
-    assert group.replica(FIRST).core.in_memory() <= 5
+    assert group.replica(FIRST).core.timelines.in_memory() <= 5
     answer = group.call(FIRST, AskVersions([ALICE]))
     assert isinstance(answer, Versions)
     assert all(group.replica(n).state == VOTING for n in range(3))

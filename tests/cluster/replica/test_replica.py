@@ -55,7 +55,7 @@ def test_healthy_writes_need_no_prepare() -> None:
     assert counters.get("prepares", 0) == 0
     assert counters["fast_accepts"] == 200
     group.run(0.1)
-    assert [group.replica(n).core.timeline(ALICE).chosen for n in range(3)] == [200] * 3
+    assert [group.replica(n).core.timelines.of(ALICE).chosen for n in range(3)] == [200] * 3
 
 
 def test_a_range_that_ends_right_above_an_item_has_that_item() -> None:
@@ -216,7 +216,7 @@ def test_a_replica_that_was_away_catches_up_by_log_and_by_state() -> None:
         group.run_until(lambda g=group: g.replica(THIRD).state == VOTING)
         group.replica(THIRD).note_behind(group.now, FIRST, ALICE, entries)
         group.pump(THIRD)
-        group.run_until(lambda g=group, e=entries: g.replica(THIRD).core.timeline(ALICE).chosen == e)
+        group.run_until(lambda g=group, e=entries: g.replica(THIRD).core.timelines.of(ALICE).chosen == e)
         assert len(live(check(group, THIRD, limit=1000))) == entries
         assert group.put(THIRD, ALICE, rid(entries - 1), [(1, b"", b"y")], seen=entries) == (OK, entries)
 
@@ -231,7 +231,7 @@ def test_a_replica_that_missed_writes_catches_up_by_the_next_one() -> None:
     group.crash(SECOND)
     assert group.put(FIRST, ALICE, rid(9), [(9, b"", b"x")], seen=5) == (OK, 6)
     group.run(0.1)
-    assert group.replica(THIRD).core.timeline(ALICE).chosen == 6
+    assert group.replica(THIRD).core.timelines.of(ALICE).chosen == 6
 
 
 def test_without_a_majority_a_write_ends_with_unknown_and_is_settled_later() -> None:

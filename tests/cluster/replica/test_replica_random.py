@@ -405,11 +405,11 @@ def _finish(group: Watched, rng: random.Random) -> None:
         for number in range(3):
             for peer in range(3):
                 if peer != number:
-                    there = group.replica(peer).core.timeline(timeline).chosen
+                    there = group.replica(peer).core.timelines.of(timeline).chosen
                     group.replica(number).note_behind(group.now, peer, timeline, there)
             group.pump(number)
         group.run_until(
-            lambda t=timeline, v=version: all(m.replica.core.timeline(t).chosen >= v for m in group.members)  # type: ignore[union-attr]
+            lambda t=timeline, v=version: all(m.replica.core.timelines.of(t).chosen >= v for m in group.members)  # type: ignore[union-attr]
         )
         for number in range(3):
             message = Check([timeline], pack_i64([-1]), bytes((DELTA,)), [b""], pack_u32([ALL]))
@@ -423,7 +423,7 @@ def _finish(group: Watched, rng: random.Random) -> None:
 
 
 def _settled(group: Watched, timeline: bytes) -> int:
-    chosen = max(group.replica(n).core.timeline(timeline).chosen for n in range(3))
+    chosen = max(group.replica(n).core.timelines.of(timeline).chosen for n in range(3))
     while True:
         answer = group.call(0, Settle([timeline], pack_i64([chosen + 1]), 5000))
         assert isinstance(answer, Settled)

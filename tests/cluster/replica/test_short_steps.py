@@ -61,7 +61,7 @@ def test_a_tail_of_many_items_is_trimmed_in_parts(monkeypatch: pytest.MonkeyPatc
         put(group, entry, entry % 50 * ITEMS)
         most = max(most, engine.rows_read - before)
     assert most < 20 * ITEMS
-    timeline = group.replica(FIRST).core.timeline(ALICE)
+    timeline = group.replica(FIRST).core.timelines.of(ALICE)
     assert 40 <= timeline.chosen - timeline.floor < 130
     rows = list(engine.scan(rows_prefix(ALICE), rows_prefix(ALICE) + b"\xff"))
     assert len(rows) == (50 + timeline.chosen - timeline.floor) * ITEMS, "one row of each item, and those of the tail"
@@ -71,14 +71,14 @@ def test_a_state_whose_rows_are_hidden_is_sent_in_pieces(monkeypatch: pytest.Mon
     monkeypatch.setattr(catch_up, "ROWS_PER_PIECE", 100)
     group = filled(30)
     replica, engine = group.replica(FIRST), engine_of(group)
-    timeline = replica.core.timeline(ALICE)
+    timeline = replica.core.timelines.of(ALICE)
     timeline.wiped = 29
     fetch, sent = Fetch(ALICE, 0), 0
     while True:
         before = engine.rows_read
         replica.catch_up.on_fetch(timeline, SECOND, fetch)
         assert engine.rows_read - before < 150
-        piece = replica.core.messages.pop()[2]
+        piece = replica.core.outbox.messages.pop()[2]
         assert isinstance(piece, State)
         sent += len(piece.rows)
         if not piece.next:

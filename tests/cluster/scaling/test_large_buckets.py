@@ -146,7 +146,7 @@ def test_a_replica_that_has_missed_a_move_lists_its_timelines_in_parts(
             await cluster.move(2)
             replica = cluster.storage["storage-1-2"]._life.replica
             assert replica is not None
-            assert replica.core.chosen_of(keys) == [1] * len(keys)
+            assert replica.core.timelines.chosen_of(keys) == [1] * len(keys)
             assert max(listed) == LEAST_LATE_BUCKETS
 
     virtual_time.run(body())

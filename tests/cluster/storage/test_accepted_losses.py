@@ -52,7 +52,7 @@ def accept_item(cluster: ClockedCluster, node: str, number: int) -> None:
     life = (1, 1, 1)
     value = Value(life, cluster.now_us(), [bytes([number]) * 16], bytes([PUT]), [item_key(number)], [b"%d" % number])
     replica = replica_of(cluster, node)
-    replica.acceptor.accept(replica.core.timeline(key_of(cluster, "o")), (number, life), value)
+    replica.acceptor.accept(replica.core.timelines.of(key_of(cluster, "o")), (number, life), value)
     replica.core.engine.commit()
 
 
@@ -120,7 +120,7 @@ def test_no_version_is_given_twice_although_the_only_good_copy_lags(tmp_path: Pa
         await leave_a_lagging_copy(cluster, items(cluster, "o", 2, 3))
         await accept(cluster)
 
-        versions = {replica_of(cluster, node).core.timeline(key_of(cluster, "o")).chosen for node in REPLICAS}
+        versions = {replica_of(cluster, node).core.timelines.of(key_of(cluster, "o")).chosen for node in REPLICAS}
         assert len(versions) == 1
         assert min(versions) >= LEAST_FENCE
         await table.put("o", 3, b"new")
@@ -252,9 +252,9 @@ def test_an_entry_that_a_replica_has_only_accepted_counts_if_another_knows_it_as
         accept_item(cluster, B, 2)
         accept_item(cluster, A, chosen)
         replica = replica_of(cluster, A)
-        timeline = replica.core.timeline(key_of(cluster, "o"))
+        timeline = replica.core.timelines.of(key_of(cluster, "o"))
         replica.acceptor.choose(timeline, timeline.accepted)
-        replica.core.save_all_meta()
+        replica.core.meta_rows.save_all()
         await cluster.stop_nodes(*REPLICAS)
         await lose_rows(cluster, A, items(cluster, "o", 2, 4))
         for node in (B, C):

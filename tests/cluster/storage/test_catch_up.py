@@ -60,8 +60,8 @@ class Driver:
 
     def under_way(self) -> int:
         here, there = self.group.replica(AWAY).core, self.group.replica(0).core
-        asked = [t for t in TIMELINES if here.timeline(t).asked_until > self.group.now]
-        return sum(min(there.timeline(t).chosen - here.timeline(t).chosen, ENTRIES_AN_ANSWER) for t in asked)
+        asked = [t for t in TIMELINES if here.timelines.of(t).asked_until > self.group.now]
+        return sum(min(there.timelines.of(t).chosen - here.timelines.of(t).chosen, ENTRIES_AN_ANSWER) for t in asked)
 
     def run(self) -> int:
         return play_script(self.script(), self.carry_out)
@@ -74,7 +74,7 @@ class Driver:
 
 
 def chosen_of(replica: Replica) -> list[int]:
-    return [replica.core.timeline(timeline).chosen for timeline in TIMELINES]
+    return [replica.core.timelines.of(timeline).chosen for timeline in TIMELINES]
 
 
 @pytest.mark.medium

@@ -93,7 +93,7 @@ def test_a_deletion_is_erased_that_only_its_dead_proposer_knew_to_be_chosen(
             await group.stop(0)
             replica = group.services[1]._life.replica
             assert replica is not None
-            assert replica.core.timeline(owner(1)).record is not None, "open at the peer, and unknown to replica 2"
+            assert replica.core.timelines.of(owner(1)).record is not None, "open at the peer, and unknown to replica 2"
             group.network.heal()
             await group.purge(2)
             assert 2 not in group.having(GONE)

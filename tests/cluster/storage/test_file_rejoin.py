@@ -51,7 +51,7 @@ def is_last_file(message: Any) -> bool:
 def accept(group: RejoiningGroup, name: str, key: bytes, proposer: str) -> None:
     life, replica = group.replica(proposer).core.life, group.replica(name)
     value = Value(life, replica.core.wall_us(), [bytes(16)], bytes((PUT,)), [item_key(77)], [b"open"])
-    replica.acceptor.accept(replica.core.timeline(key), (5, life), value)
+    replica.acceptor.accept(replica.core.timelines.of(key), (5, life), value)
 
 
 def test_writes_deletions_and_a_sink_during_the_copy_arrive(tmp_path: Path) -> None:
@@ -96,16 +96,16 @@ def test_what_only_the_other_peer_has_accepted_survives_a_copy_of_files(tmp_path
         for name in (B, C):  # a majority: it is chosen, and may have been acknowledged
             accept(group, name, key, C)
         ballot = (9, group.replica(B).core.life)
-        group.replica(B).acceptor.promise(group.replica(B).core.timeline(promised), ballot)
+        group.replica(B).acceptor.promise(group.replica(B).core.timelines.of(promised), ballot)
         await group.storage[A]._anti_entropy._compare()
         since = group.replica(A).core.journal.question(1).since
         assert not {key, promised} & {*group.replica(B).core.journal.answer(AskChanged(0, since, since)).timelines}
         await group.restart(B)
         await group.ready()
-        for timeline in filter(None, map(group.replica(B).core.peek, (key, promised))):
-            group.replica(B).core.evict(timeline)
+        for timeline in filter(None, map(group.replica(B).core.timelines.peek, (key, promised))):
+            group.replica(B).core.timelines.evict(timeline)
         assert await group.rejoin()
-        assert group.replica(C).core.timeline(promised).promised == ballot
+        assert group.replica(C).core.timelines.of(promised).promised == ballot
         await group.stop_nodes(B)
         await group.put(key, {item_key(3): b"next"})
         assert (await group.pages([key]))[key][1][0][1] == b"open"
@@ -118,7 +118,7 @@ def test_an_open_entry_in_the_files_is_no_vote(tmp_path: Path) -> None:
         key, *_ = await group.fill(range(2))
         accept(group, A, key, A)
         assert await group.rejoin()
-        timeline = group.replica(C).core.timeline(key)
+        timeline = group.replica(C).core.timelines.of(key)
         assert (timeline.chosen, timeline.accepted[0], timeline.learned) == (1, 5, True)
 
     play(RejoiningGroup(tmp_path), scenario)
@@ -129,16 +129,16 @@ def test_a_peer_that_is_behind_catches_up_from_the_copy_alone(tmp_path: Path) ->
         key, *_ = await group.fill(range(1))
         await group.stop_nodes(B)
         version = await group.put(key, {item_key(5): b"missed"})
-        await wait_for(lambda: group.replica(A).core.timeline(key).chosen == version, "it is chosen")
+        await wait_for(lambda: group.replica(A).core.timelines.of(key).chosen == version, "it is chosen")
         group.network.cut(A, B)
         group.hook = lambda name, message, _: asyncio.sleep(1e3) if isinstance(message, AskChanged) else None
         await group.start_storage_node(B)
         await group.ready()
         assert await group.rejoin()
-        assert group.replica(B).core.timeline(key).chosen < version
+        assert group.replica(B).core.timelines.of(key).chosen < version
         group.hook = lambda *_: None
         await wait_for(lambda: group.replica(B).core.journal.has_compared, "it has compared itself")
-        assert group.replica(B).core.timeline(key).chosen == version
+        assert group.replica(B).core.timelines.of(key).chosen == version
 
     play(RejoiningGroup(tmp_path), scenario)
 
@@ -147,7 +147,7 @@ def test_staged_rows_and_archived_entries_come_with_the_files(tmp_path: Path) ->
     async def scenario(group: RejoiningGroup) -> None:
         key, busy, *_ = await group.fill(range(3))
         core = group.replica(A).core
-        timeline = core.timeline(busy)
+        timeline = core.timelines.of(busy)
         accept(group, A, busy, A)
         core.archive.add(timeline, [timeline.record], 1)
         group.replica(A).acceptor.forget(timeline)

@@ -39,7 +39,7 @@ def core_of(cluster: StorageCluster, number: int) -> Core:
 async def write(cluster: StorageCluster, timeline: bytes, kind: int, key: bytes, value: bytes = b"") -> None:
     request_id = b"\0" + new_uuid().bytes[1:]  # a random start may be that of a keyed write, whose receipt stays
     message = write_message(timeline, request_id, [(0, b"", value)], kinds=bytes((kind,)), timeout_ms=60_000)
-    message.keys, message.seen = [key], pack_i64([core_of(cluster, 0).timeline(timeline).chosen])
+    message.keys, message.seen = [key], pack_i64([core_of(cluster, 0).timelines.of(timeline).chosen])
     answer = await cluster.client.call("storage-0-0", message, 120.0)
     assert isinstance(answer, Written) and answer.outcomes[0] == OK
 

@@ -152,7 +152,7 @@ def test_one_full_replica_costs_its_group_nothing_and_catches_up_when_there_is_r
                 replica = cluster.services[0]._life.replica
                 assert replica is not None
                 await wait_for(
-                    lambda: all(replica.core.timeline(key).chosen == 1 for key in writer.acknowledged),
+                    lambda: all(replica.core.timelines.of(key).chosen == 1 for key in writer.acknowledged),
                     "catching up",
                     20,
                 )

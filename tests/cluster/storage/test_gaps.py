@@ -93,7 +93,7 @@ def test_a_value_that_a_forgotten_vote_may_have_chosen_is_relearned(tmp_path: Pa
         life, key = (1, 1, 1), key_of(cluster, "o")
         value = Value(life, cluster.now_us(), [bytes(16)], bytes([PUT]), [item_key(2)], [b"chosen"])
         for node in (A, B):
-            cluster.storage[node]._steps.take(lambda r: r.acceptor.accept(r.core.timeline(key), (5, life), value))
+            cluster.storage[node]._steps.take(lambda r: r.acceptor.accept(r.core.timelines.of(key), (5, life), value))
         await lose(cluster, A, kinds.LOG, kinds.META, kinds.ITEM)
         await heal(cluster, A)
         await cluster.stop_nodes(B)
@@ -119,7 +119,7 @@ def test_only_what_peers_send_of_lost_timelines_counts_as_relearned(tmp_path: Pa
         assert cluster.storage[A].counters.totals["catch_up_bytes"]
         replica = cluster.storage[A]._life.replica
         assert replica is not None
-        assert not replica.core.relearned_bytes, "it would hide a peer that sends nothing"
+        assert not replica.core.timelines.relearned_bytes, "it would hide a peer that sends nothing"
 
     play(tmp_path, steps)
 

@@ -25,7 +25,7 @@ def replica_of(cluster, name):
 
 
 async def reach(cluster, name, key, version):
-    while replica_of(cluster, name).core.read_only(key).chosen < version:  # noqa: ASYNC110
+    while replica_of(cluster, name).core.timelines.read_only(key).chosen < version:  # noqa: ASYNC110
         await asyncio.sleep(0.02)
 
 
@@ -51,7 +51,7 @@ def test_it_arrives_whole(tmp_path, monkeypatch, way):
                     shutil.rmtree(tmp_path / LATE)
                 await cluster.start_storage(0, 2, lost=way == "rejoin")
                 await cluster.ready(200)
-                while replica_of(cluster, LATE).core.read_only(key).chosen < version:
+                while replica_of(cluster, LATE).core.timelines.read_only(key).chosen < version:
                     await reach(cluster, LATE, key, version)
                 return LATE
 

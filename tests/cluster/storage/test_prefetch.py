@@ -109,7 +109,7 @@ class Node:
         """Drop all idle timelines from memory, and return their keys."""
         idle = list(self.replica.core._evictable())
         for timeline in idle:
-            self.replica.core.evict(timeline)
+            self.replica.core.timelines.evict(timeline)
         return [timeline.key for timeline in idle]
 
 
@@ -127,7 +127,7 @@ async def slow_node(folder: Path) -> AsyncIterator[tuple[Node, Disk]]:
         node = Node(cluster, 0)
         await wait_for(lambda: node.replica.core.versions.knows(COLD), "the entry is durable")
         await wait_for(lambda: COLD in node.forget(), "it has left memory")
-        node.replica.core.load([HOT, OTHER])
+        node.replica.core.timelines.load([HOT, OTHER])
         disk = node.engine.loader._db = Disk(node.engine.loader._db)  # type: ignore[assignment]
         try:
             yield node, disk
@@ -182,7 +182,7 @@ def test_version_checks_writes_and_other_misses_pass_a_read_that_waits_for_the_d
         assert await node.cluster.put(0, HOT, rid(1), [(item_key(2), b"two")]) == (OK, 2)
         assert await values_of(node.ask(check(HOT))) == [b"two", b"one"]
         assert not miss.done()
-        assert not node.replica.core.holds(COLD)
+        assert not node.replica.core.timelines.holds(COLD)
         disk.release()
         assert await values_of(miss) == [b"one"]
         assert not node.count("prefetch_errors")
@@ -247,7 +247,7 @@ def test_the_batches_of_a_peer_keep_their_order_and_hold_up_no_other_peer(tmp_pa
         for number, key in enumerate((COLD, HOT), 1):
             assert await node.cluster.put(1, key, rid(number), [(item_key(2), b"two")]) == (OK, 2)
         assert await node.cluster.put(2, OTHER, rid(3), [(item_key(2), b"two")]) == (OK, 2)
-        await wait_for(lambda: node.replica.core.timeline(OTHER).chosen == 2, "it learns from the other peer")
+        await wait_for(lambda: node.replica.core.timelines.of(OTHER).chosen == 2, "it learns from the other peer")
         assert len(taken[1]) + 2 <= len(arrived[1])
         disk.release()
         await wait_for(lambda: not node.prefetcher._waiting, "all are taken")

@@ -299,7 +299,7 @@ def test_a_replica_copies_more_timelines_than_it_keeps_in_memory(tmp_path: Path)
             def votes() -> bool:
                 nonlocal most
                 if (replica := service._life.replica) is not None and not replica.waits_for_disk:
-                    held = filter(None, map(replica.core.peek, timelines))
+                    held = filter(None, map(replica.core.timelines.peek, timelines))
                     most = max(most, sum(one.last_write_batch > replica.core.durable for one in held))
                 assert most < 3 * limit, "copied timelines are not flushed, so none can leave memory"
                 return state(service) == "voting"

@@ -95,7 +95,7 @@ def test_a_replica_that_was_away_catches_up_without_being_asked(tmp_path: Path) 
             service = await cluster.start(THIRD)
             replica = service._life.replica
             assert replica is not None
-            await wait_for(lambda: replica.core.timeline(ALICE).chosen == 20, "the replica to catch up")
+            await wait_for(lambda: replica.core.timelines.of(ALICE).chosen == 20, "the replica to catch up")
             assert len(await items_of(cluster, THIRD)) == 20
 
     virtual_time.run(run())

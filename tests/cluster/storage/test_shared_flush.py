@@ -135,10 +135,10 @@ class Caller:
         """Send a part, and return when all replicas have accepted it."""
         cores = [replica.core for one in self._cluster.services.values() if (replica := one._life.replica)]
         key = part.timelines[0]
-        entry = max(core.timeline(key).chosen for core in cores) + 1
+        entry = max(core.timelines.of(key).chosen for core in cores) + 1
 
         def is_accepted() -> bool:
-            timelines = [core.timeline(key) for core in cores]
+            timelines = [core.timelines.of(key) for core in cores]
             return all(one.chosen + (one.accepted != NO_BALLOT) >= entry for one in timelines)
 
         sent = asyncio.create_task(self.send(node, part))

@@ -40,7 +40,7 @@ class ErasingGroup(StorageCluster):
         service = self.services[min(self.services)]
         assert service._life.replica is not None
         outcome = None
-        request, seen = next(_NUMBERS).to_bytes(16, "big"), service._life.replica.core.timeline(timeline).chosen
+        request, seen = next(_NUMBERS).to_bytes(16, "big"), service._life.replica.core.timelines.of(timeline).chosen
         while outcome != OK:  # a loaded machine may need more than the time-out
             columns = pack_i64([seen]), pack_i64([-1]), pack_u32([len(keys)]), bytes((kind,)) * len(keys)
             answer = await self.client.call(
@@ -54,7 +54,7 @@ class ErasingGroup(StorageCluster):
         await self.write(timeline, PUT, [item_key(at) for at in range(len(values))], list(values))
         replicas = [service._life.replica for service in self.services.values()]
         await wait_for(
-            lambda: all(one and one.core.timeline(timeline).chosen >= self.version for one in replicas), "the write"
+            lambda: all(one and one.core.timelines.of(timeline).chosen >= self.version for one in replicas), "the write"
         )
 
     async def wipe(self, timeline: bytes) -> None:

@@ -198,7 +198,7 @@ class Schedule:
         owner = 1 if self.moves.growth.moved else 0
         newest = max([0, *self.acked.values()])
         for number in range(3):
-            timeline = self.moves.replica((owner, number)).core.timeline(KEY)
+            timeline = self.moves.replica((owner, number)).core.timelines.of(KEY)
             assert timeline.chosen + (timeline.record is not None) >= newest, "an acknowledged write is missing"
 
     # ---- what is checked all the time

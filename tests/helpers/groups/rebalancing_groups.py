@@ -215,7 +215,7 @@ class RebalancingGroups:
         pairs = {frozenset((number, other)) for other in range(3) if other != number and other not in others}
         group.cut |= pairs
         group.send(number, write_message(key, value.ljust(16), [(1, value, value)], seen=0, timeout_ms=50))
-        group.run_until(lambda: all(group.replica(n).core.timeline(key).record for n in (number, *others)))
+        group.run_until(lambda: all(group.replica(n).core.timelines.of(key).record for n in (number, *others)))
         for other in others:  # their votes get lost
             group.cut.add(frozenset((number, other)))
         group.events = [event for event in group.events if event.kind != "peer"]

@@ -81,7 +81,7 @@ class ScriptedGroup(ReplicaGroup):
             assert self.put(number, ALICE, rid(entry), [(entry, b"", value)], seen=entry - 1) == (OK, entry)
 
     def chosen(self, number: int, timeline: bytes = ALICE) -> int:
-        return self.replica(number).core.timeline(timeline).chosen
+        return self.replica(number).core.timelines.of(timeline).chosen
 
     def shown(self, number: int) -> dict[bytes, bytes]:
         message = Check([ALICE], pack_i64([-1]), bytes((DELTA,)), [b""], pack_u32([10_000]))
@@ -107,5 +107,5 @@ def link_message(system_version: int, value: bytes | None = None, key: bytes | N
 def open_accept(group: ScriptedGroup, number: int, ballot: Ballot, value: bytes, *, entry: int = 2) -> None:
     """Have a replica accept one item at a ballot for an entry, as if sent by the ballot's owner."""
     content = Value(ballot[1], 0, [value * 16], bytes((PUT,)), [item_key(ord(value))], [value])
-    before = group.replica(number).core.timeline(ALICE).ballot
+    before = group.replica(number).core.timelines.of(ALICE).ballot
     group.inject(ballot[1][0], number, Accept(ALICE, entry, ballot, before, content))

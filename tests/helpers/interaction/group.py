@@ -308,7 +308,7 @@ class ManualGroup:
         if member.replica is None:
             return "down"
         core = member.replica.core
-        timeline = core.timeline(key)
+        timeline = core.timelines.of(key)
         parts = [f"chosen {timeline.chosen}"]
         if timeline.chosen:
             origin = "" if timeline.origin == timeline.ballot[1] else f" (origin {life_text(timeline.origin)})"

@@ -303,7 +303,7 @@ class Interpreter:
         """Write filler entries: each is chosen and applied by `among`, and no other replica receives it."""
         number, owner = command.replica(), command.args[1]
         among = [replica_number(word) for word in command.option("among").split(",")]
-        timeline = self.group.replica(number).core.timeline(owner_key(owner))
+        timeline = self.group.replica(number).core.timelines.of(owner_key(owner))
         first = timeline.chosen + 1
         for _ in range(command.number("entries")):
             entry = timeline.chosen + 1
@@ -343,7 +343,7 @@ class Interpreter:
 
     def _do_fetch(self, command: Command) -> None:
         number, peer, key = command.replica(), replica_number(command.option("from")), command.owner()
-        chosen = self.group.replica(peer).core.timeline(key).chosen
+        chosen = self.group.replica(peer).core.timelines.of(key).chosen
         if not self.group.replica(number).note_behind(self.group.members[number].now, peer, key, chosen):
             self._say(f"r{number} is not behind")
         self.group.after_step(number)

@@ -79,7 +79,7 @@ class ColdFileStore:
             window[1],
             FOREVER,
             np.array([timeline_hash(TABLE, owner)], dtype="<u8").tobytes(),
-            pack_i64([group.replica(number).core.timeline(timeline).chosen]),
+            pack_i64([group.replica(number).core.timelines.of(timeline).chosen]),
             len(rows),
             rows.raw_bytes(),
             "run",

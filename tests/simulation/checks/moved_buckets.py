@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
+from typing import cast
 
 from timetier.cluster.keys import bucket_of
 from timetier.cluster.replica.replica import Replica
+from timetier.cluster.replica.state.meta_rows import MetaRows
 from timetier.cluster.replica.state.row_kinds import TRAITS
 from timetier.cluster.replica.state.rows import prefix_end
 from timetier.cluster.replica.state.sink_bounds import table_prefix_of
@@ -24,7 +26,8 @@ def left_over(replica: Replica, engine: SimEngine) -> str:
         return f"rows of kinds that the table lacks, so that no move or erasure sees them: {sorted(strange)}"
     rows = {kind: [name[1:] for name in engine.peek_range(kind, prefix_end(kind))] for kind in KINDS}
     if growth.done and not replica.handover.missing:
-        for kind, names in (*rows.items(), (b"M", list(core.unsaved))):
+        meta_rows = cast("MetaRows", getattr(core, "meta_rows", core))  # in release 0.9 the core has them
+        for kind, names in (*rows.items(), (b"M", list(meta_rows.unsaved))):
             if any(bucket_of(name) not in core.owned for name in names):
                 return f"a row {kind.decode()} of a bucket that another group serves"
     if not {place[:4] for place in core.summaries.known} <= set(rows[b"B"]):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from timetier.cluster.blocks.block import DecodedBlock, checksum, decode_block
 from timetier.cluster.blocks.erasure_rounds import run_timeline
@@ -53,6 +53,7 @@ from timetier.cluster.replica.state.rows import (
     version_of,
 )
 from timetier.cluster.replica.state.timeline import Timeline
+from timetier.cluster.replica.state.timeline_cache import TimelineCache
 from timetier.cluster.timelines.packed_items import unpack_items
 
 from ...helpers.fakes.memory_engine import Batch
@@ -498,7 +499,7 @@ class RunChecks:
 
 def chosen_of(replica: Replica, engine: SimEngine, timeline: bytes) -> int:
     """Return the version that a replica has applied, without making it load the timeline."""
-    known = replica.core._timelines.get(timeline)
+    known = _timelines_of(replica).peek(timeline)
     if known is not None:
         return known.chosen
     row = engine.peek(meta_key(timeline))
@@ -507,9 +508,14 @@ def chosen_of(replica: Replica, engine: SimEngine, timeline: bytes) -> int:
     return max([chosen, *(entry - 1 for entry in entries)])
 
 
+def _timelines_of(replica: Replica) -> TimelineCache:
+    """Return the timelines in a replica's memory. In release 0.9 its core has their methods."""
+    return cast("TimelineCache", getattr(replica.core, "timelines", replica.core))
+
+
 def _is_rebuilt(replica: Replica, timeline: Timeline) -> bool:
     """Return whether a replica has made the state of a lost timeline itself, and not copied it from a peer."""
-    return replica.core.quarantine.has_lost(timeline.key) and timeline.key not in replica.core.relearned
+    return replica.core.quarantine.has_lost(timeline.key) and timeline.key not in _timelines_of(replica).relearned
 
 
 def _entry(engine: SimEngine, timeline: bytes, number: int, request_ids: list[bytes]) -> Entry:

@@ -34,18 +34,18 @@ BUGS = [
         "every timeline with any state has a meta row",
         [
             Edit("entry_rows", "if not timeline.chosen:", "if False:"),
-            Edit("ReplicaState._save_many", "self.engine.put_all(*loops.meta_rows(timelines))", "pass"),
+            Edit("MetaRows.save_many", "self._engine.put_all(*loops.meta_rows(timelines))", "pass"),
         ],
     ),
     Bug(
         "promise not written",
         "a promise is durable before it is given",
-        [Edit("Acceptor.promise", "self.core.save_meta(timeline)", "")],
+        [Edit("Acceptor.promise", "self.core.meta_rows.save(timeline)", "")],
     ),
     Bug(
         "promise forgotten in a restart",
         "a promise binds all later lives",
-        [Edit("ReplicaState._from_rows", "if meta.promised_entry == timeline.chosen + 1:", "if False:")],
+        [Edit("MetaRows._from_rows", "if meta.promised_entry == timeline.chosen + 1:", "if False:")],
         plans="restarts",
         schedule="regained_right",
     ),
@@ -60,7 +60,7 @@ BUGS = [
         "an accepted entry is not yet a chosen one",
         [
             Edit(
-                "ReplicaState._from_rows",
+                "MetaRows._from_rows",
                 "if meta.promised_entry ==",
                 "timeline.record and timeline.apply(timeline.record.chosen_ballot)\n    if meta.promised_entry ==",
             )
@@ -71,7 +71,7 @@ BUGS = [
         "a later record proves that the one before was chosen",
         [
             Edit(
-                "ReplicaState._from_rows",
+                "MetaRows._from_rows",
                 "timeline.apply(timeline.record.chosen_ballot)\n        if entry",
                 "break\n        if entry",
             )
@@ -81,7 +81,7 @@ BUGS = [
     Bug(
         "meta row taken for current",
         "only a clean version proves that nothing follows a meta row",
-        [Edit("ReplicaState._read", "loops.chosen_of(found) == clean", "True")],
+        [Edit("MetaRows.read", "loops.chosen_of(found) == clean", "True")],
         schedule="test_an_open_entry_behind_a_current_meta_row_is_not_overlooked",
     ),
     Bug(

@@ -62,7 +62,7 @@ BUGS = [
         "only a clean version proves that nothing follows a meta row",
         [
             Edit(
-                "ReplicaState.recall_versions",
+                "TimelineCache.recall_versions",
                 "[timeline for",
                 "[Timeline(timeline.key, timeline.meta(), timeline.digest) for",
             )

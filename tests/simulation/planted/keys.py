@@ -39,7 +39,7 @@ BUGS = [
     Bug(
         "receipt lost in a crash",
         "applying an entry writes its receipt",
-        [Edit("ReplicaState._from_rows", "self.receipts.write([timeline])", "pass")],
+        [Edit("MetaRows._from_rows", "self._core.receipts.write([timeline])", "pass")],
         plans="keys",
         schedule="test_a_receipt_that_a_crash_has_lost_is_written_again",
     ),

@@ -196,7 +196,7 @@ BUGS = [
     Bug(
         "copies vouch before the fsync",
         "a replica has a vote about copied timelines once they are on its disk",
-        [Edit("ReplicaState._keep", "timeline.last_write_batch = self.copied_batch", "pass")],
+        [Edit("TimelineCache._keep", "timeline.last_write_batch = self._core.copied_batch", "pass")],
         plans="moves",
         schedule="test_a_replica_that_copied_late_has_no_vote_before_that_is_on_its_disk",
     ),

@@ -31,7 +31,7 @@ BUGS = [
     Bug(
         "rows of an earlier slice evicted",
         "an eviction reads a timeline's rows in the slice in which it finds the timeline current",
-        [Edit("Maintenance._evict_table", "core.load(", "(yield True) or core.load(")],
+        [Edit("Maintenance._evict_table", "core.timelines.load(", "(yield True) or core.timelines.load(")],
         schedule="test_an_entry_that_arrives_during_an_eviction_is_evicted_too",
     ),
     Bug(

@@ -90,7 +90,7 @@ def test_a_watch_that_resumes_beyond_the_log_gets_the_newer_items(
     replicas = [node._life.replica for node in gateway.tiers.tiers.storage.services.values()]
 
     async def floors() -> list[int]:
-        return [replica.core.timeline(key).floor for replica in replicas if replica is not None]
+        return [replica.core.timelines.of(key).floor for replica in replicas if replica is not None]
 
     until(lambda: min(gateway.run(floors())) > 2, "the logs to be cut")
     with store.table("t").watch(owner, after=mark) as changes:

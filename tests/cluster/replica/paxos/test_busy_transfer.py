@@ -34,7 +34,7 @@ class BusyGroup:
         self.requests += 1
         item = (self.requests % ITEMS, b"", b"%d" % self.requests)
         # The version is not waited for; a sender that names the present one is never too old.
-        seen = self.group.replica(FIRST).core.timeline(ALICE).chosen
+        seen = self.group.replica(FIRST).core.timelines.of(ALICE).chosen
         self.group.send(FIRST, write_message(ALICE, rid(self.requests), [item], seen=seen))
 
     def fill(self, entries: int) -> None:
@@ -77,14 +77,16 @@ def test_a_large_timeline_gets_across_while_it_is_written(seed: int) -> None:
     source = group.replica(FIRST)
 
     def is_current() -> bool:
-        timeline = behind.core.timeline(ALICE)
+        timeline = behind.core.timelines.of(ALICE)
         if timeline.chosen < 2 * ITEMS:
-            behind.note_behind(group.now, FIRST, ALICE, source.core.timeline(ALICE).chosen)
+            behind.note_behind(group.now, FIRST, ALICE, source.core.timelines.of(ALICE).chosen)
             group.pump(THIRD)
-        return timeline.chosen >= source.core.timeline(ALICE).chosen - 2
+        return timeline.chosen >= source.core.timelines.of(ALICE).chosen - 2
 
     busy.run_busily_until(is_current, limit_s=10.0)
-    assert source.core.timeline(ALICE).chosen - 2 * ITEMS > 2 * SETTINGS.log_keep_entries, "the tail went on meanwhile"
+    assert source.core.timelines.of(ALICE).chosen - 2 * ITEMS > 2 * SETTINGS.log_keep_entries, (
+        "the tail went on meanwhile"
+    )
     counted = source.core.counters.totals
     assert counted["state_pieces_sent"] > 5
     assert behind.core.counters.totals["states_installed"] == 1, "it came in one go"
@@ -128,7 +130,7 @@ def damage(group: ReplicaGroup, number: int) -> None:
 
 def digest_of(group: ReplicaGroup, number: int, at: int) -> bytes | None:
     replica = group.replica(number)
-    return replica.digests.of(replica.core.timeline(ALICE), at)[0]
+    return replica.digests.of(replica.core.timelines.of(ALICE), at)[0]
 
 
 @pytest.mark.parametrize("writing", [False, True])
@@ -141,7 +143,7 @@ def test_a_large_timeline_is_mended_also_while_it_is_written(writing: bool) -> N
     damage(group, THIRD)
     assert digest_of(group, THIRD, 2 * ITEMS) != digest_of(group, FIRST, 2 * ITEMS)
     mended = group.replica(THIRD)
-    mended.catch_up.mend(mended.core.timeline(ALICE), FIRST, group.now)
+    mended.catch_up.mend(mended.core.timelines.of(ALICE), FIRST, group.now)
     group.pump(THIRD)
     installed = mended.core.counters.totals
 
@@ -150,12 +152,12 @@ def test_a_large_timeline_is_mended_also_while_it_is_written(writing: bool) -> N
 
     if writing:
         busy.run_busily_until(is_installed, limit_s=10.0)
-        assert group.replica(FIRST).core.timeline(ALICE).chosen > 2 * ITEMS + SETTINGS.log_keep_entries
+        assert group.replica(FIRST).core.timelines.of(ALICE).chosen > 2 * ITEMS + SETTINGS.log_keep_entries
     else:
         group.run_until(is_installed)
     group.run(1.0)
-    version = group.replica(FIRST).core.timeline(ALICE).chosen
-    assert mended.core.timeline(ALICE).chosen == version
+    version = group.replica(FIRST).core.timelines.of(ALICE).chosen
+    assert mended.core.timelines.of(ALICE).chosen == version
     digests = [digest_of(group, number, version) for number in range(3)]
     assert digests[0] is not None
     assert digests[0] == digests[1] == digests[2]

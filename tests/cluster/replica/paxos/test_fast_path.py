@@ -175,7 +175,7 @@ def test_an_accepted_entry_is_told_in_full_while_it_is_open() -> None:
         group.run(0.05)
     core = group.replica(0).core
     for at, key in enumerate(timelines):
-        timeline = core.timeline(key)
+        timeline = core.timelines.of(key)
         assert timeline.record is not None
         assert (timeline.record.ballot, timeline.record.origin) == ((0, core.life), core.life)
         assert timeline.record.vote

@@ -189,7 +189,7 @@ def test_a_flight_is_repeated_word_for_word() -> None:
     assert isinstance(first, Accepts)
     life = group.replica(1).core.life
     theirs = Value(life, 0, [rid(7)], bytes((PUT,)), [item_key(7)], [b"theirs"])
-    before = group.replica(0).core.timeline(lost).ballot
+    before = group.replica(0).core.timelines.of(lost).ballot
     for peer in (1, 2):
         source = life[0] if peer != life[0] else 2
         group.inject(source, peer, Prepare(lost, 2, (1, life)), Accept(lost, 2, (1, life), before, theirs))
@@ -243,7 +243,7 @@ def test_an_acceptance_is_answered_when_it_is_on_disk_also_in_a_flight() -> None
     heard = Heard(group)
     group.send(0, write_to(timelines, 2))
     member = group.members[1]
-    while group.replica(1).core.timeline(timelines[0]).accepted == NO_BALLOT:
+    while group.replica(1).core.timelines.of(timelines[0]).accepted == NO_BALLOT:
         group.step()
     for _ in range(50):
         member.sync_at = None  # the disk takes its time
@@ -296,9 +296,9 @@ def test_a_flight_whose_columns_do_not_fit_is_refused_as_a_whole() -> None:
         setattr(bad, name, column)
         group.inject(0, 1, bad)
     assert group.replica(1).core.counters.totals["malformed_peer_messages"] == 8
-    assert group.replica(1).core.timeline(timelines[0]).accepted == NO_BALLOT
+    assert group.replica(1).core.timelines.of(timelines[0]).accepted == NO_BALLOT
     group.inject(0, 1, whole)
-    assert group.replica(1).core.timeline(timelines[0]).accepted == (0, life)
+    assert group.replica(1).core.timelines.of(timelines[0]).accepted == (0, life)
 
 
 def test_a_flight_for_which_nobody_waits_any_more_is_forgotten() -> None:

@@ -116,7 +116,7 @@ def test_a_transfer_ends_while_uploads_go_on(is_mended):
     if is_mended:
         group.upload(COUNT)
         group.members[THIRD].engine.delete(group.rows(THIRD)[7][0])
-        group.replica(THIRD).catch_up.mend(group.replica(THIRD).core.timeline(PARTS), FIRST, group.now)
+        group.replica(THIRD).catch_up.mend(group.replica(THIRD).core.timelines.of(PARTS), FIRST, group.now)
     group.upload(0 if is_mended else COUNT)
     began = group.chosen(FIRST, PARTS)
     group.fetch()
@@ -127,7 +127,7 @@ def test_a_transfer_ends_while_uploads_go_on(is_mended):
     group.check_equal()
     assert group.counted(THIRD, "states_installed") == 1
     group.upload(COUNT)
-    assert group.chosen(FIRST, PARTS) - group.replica(FIRST).core.timeline(PARTS).floor < 10
+    assert group.chosen(FIRST, PARTS) - group.replica(FIRST).core.timelines.of(PARTS).floor < 10
 
 
 def test_lost_and_doubled_messages_and_other_peers_do_not_restart_a_transfer():

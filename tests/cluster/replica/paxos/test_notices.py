@@ -52,7 +52,7 @@ class Group(ReplicaGroup):
 
     def is_told_within(self, seconds: float, key: bytes = ALICE) -> bool:
         self.run(seconds)
-        return all(self.replica(number).core.timeline(key).chosen == self.writes for number in range(3))
+        return all(self.replica(number).core.timelines.of(key).chosen == self.writes for number in range(3))
 
     def watch(self, at: int, version: int) -> int:
         return self.send(at, WatchChanges(bytes(16), True, [ALICE], pack_i64([version]), 60_000))
@@ -78,7 +78,7 @@ def test_a_proof_accepts_an_entry_whose_notice_waits() -> None:
     group = Group()
     group.write()
     assert not group.is_told_within(PROMPT_S)
-    question = AskSame(group.replica(SECOND).core.timeline(ALICE).digest, pack_i64([1]), True)
+    question = AskSame(group.replica(SECOND).core.timelines.of(ALICE).digest, pack_i64([1]), True)
     answer = group.call(SECOND, question)
     assert isinstance(answer, Same)
     assert not answer.others
@@ -146,7 +146,7 @@ def test_patience_returns_after_a_hurry() -> None:
 def is_open(cluster: StorageCluster, number: int) -> bool:
     replica = cluster.services[number]._life.replica
     assert replica is not None
-    return replica.core.timeline(ALICE).accepted != NO_BALLOT
+    return replica.core.timelines.of(ALICE).accepted != NO_BALLOT
 
 
 def on_nodes(folder: Path, scenario: Callable[[StorageCluster], Awaitable[None]]) -> None:

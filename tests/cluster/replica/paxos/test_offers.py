@@ -67,7 +67,7 @@ class Group(ScriptedGroup):
 
     def second_entry(self, replica):
         found = self.replica(replica)
-        return found.acceptor.read_value(found.core.timeline(ALICE), 2).values[0]
+        return found.acceptor.read_value(found.core.timelines.of(ALICE), 2).values[0]
 
 
 @on_every_path
@@ -144,7 +144,7 @@ def test_a_promise_keeps_the_proposer_from_voting_for_its_offer():
         token = group.write(2)
         group.inject(THIRD, FIRST, Prepare(ALICE, 2, (1, group.replica(THIRD).core.life)))
         assert group.version_of(token) == 2
-        assert group.replica(FIRST).core.timeline(ALICE).ballot[0] > 1
+        assert group.replica(FIRST).core.timelines.of(ALICE).ballot[0] > 1
 
 
 def test_a_chosen_offer_is_loaded_with_the_ballot_that_chose_it():
@@ -154,11 +154,11 @@ def test_a_chosen_offer_is_loaded_with_the_ballot_that_chose_it():
     group.holds = lambda source, target, message: target == FIRST
     token = group.write(2)
     group.run(0.02)
-    assert group.replica(FIRST).core.timeline(ALICE).accepted == OFFERED
+    assert group.replica(FIRST).core.timelines.of(ALICE).accepted == OFFERED
     group.release()
     assert group.version_of(token) == 2
     group.cut_power()
-    timeline = group.replica(FIRST).core.timeline(ALICE)
+    timeline = group.replica(FIRST).core.timelines.of(ALICE)
     assert (timeline.chosen, timeline.ballot) == (2, ballot)
 
 

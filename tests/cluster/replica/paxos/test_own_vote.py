@@ -16,7 +16,7 @@ def test_a_flush_of_earlier_batches_does_not_count_the_proposer_s_vote() -> None
     group.send(FIRST, write_message(ALICE, rid(2), [(2, b"", b"x")], seen=1))
     group.members[FIRST].sync_at = group.now + 60.0
     group.run(0.1)
-    assert group.replica(SECOND).core.timeline(ALICE).record is not None, "one peer has voted"
+    assert group.replica(SECOND).core.timelines.of(ALICE).record is not None, "one peer has voted"
     proposer.durable(group.now, flushed)
     assert group.chosen(FIRST) == 1
     proposer.durable(group.now, group.members[FIRST].engine.sync())

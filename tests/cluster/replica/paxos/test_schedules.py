@@ -94,7 +94,7 @@ def test_the_own_vote_counts_only_when_it_is_on_disk() -> None:
     group.cut = {frozenset((FIRST, THIRD))}
     token = group.send(FIRST, write_message(ALICE, rid(2), [(2, b"", b"x")], seen=1))
     member = group.members[FIRST]
-    while group.replica(SECOND).core.timeline(ALICE).accepted == NO_BALLOT or group.members[SECOND].sync_at:
+    while group.replica(SECOND).core.timelines.of(ALICE).accepted == NO_BALLOT or group.members[SECOND].sync_at:
         member.sync_at = None  # the own disk takes its time
         group.step()
     for _ in range(20):
@@ -116,7 +116,7 @@ def test_a_claim_of_round_zero_is_checked_against_the_entry_before(entry: int) -
         group.put_many(FIRST, 1, 1)
         group.run(1)
     second, first = group.replica(SECOND).core.life, group.replica(FIRST).core.life
-    timeline = group.replica(THIRD).core.timeline(ALICE)
+    timeline = group.replica(THIRD).core.timelines.of(ALICE)
     open_accept(group, THIRD, (0, second), b"a", entry=entry)
     assert timeline.accepted == NO_BALLOT
     group.members[FIRST].boot += 1  # a later life of the rightful replica may offer
@@ -140,8 +140,8 @@ def test_a_state_has_no_rows_of_the_open_entry_and_replaces_those_of_the_receive
     group.cut_off(THIRD)
     version = group.version(ALICE, (FIRST, SECOND))
     open_accept(group, FIRST, (7, group.replica(SECOND).core.life), b"c", entry=version + 1)
-    assert group.replica(FIRST).core.timeline(ALICE).accepted != NO_BALLOT
-    group.replica(FIRST).core.timeline(ALICE).floor = version  # as after a state transfer
+    assert group.replica(FIRST).core.timelines.of(ALICE).accepted != NO_BALLOT
+    group.replica(FIRST).core.timelines.of(ALICE).floor = version  # as after a state transfer
     group.cut.clear()
     group.replica(THIRD).note_behind(group.now + 10, FIRST, ALICE, version)
     group.pump(THIRD)
@@ -259,7 +259,7 @@ def test_a_sender_that_forgot_in_a_crash_what_was_chosen_sends_no_unchosen_rows(
     group.run(0.1)
     group.holds = lambda _s, target, message: target == SECOND and isinstance(message, State)
     replica = group.replica(FIRST)
-    replica.core.timeline(ALICE).floor = 3  # as after a state transfer
+    replica.core.timelines.of(ALICE).floor = 3  # as after a state transfer
     group.inject(SECOND, FIRST, Fetch(ALICE, 1, item_key(1), 9))
     group.run_until(lambda: bool(group.held))
     (piece,) = group.held[0][2].messages
@@ -316,7 +316,7 @@ def test_an_entry_fetched_without_its_ballot_stays_chosen_after_a_crash() -> Non
     group.replica(THIRD).note_behind(group.now, FIRST, ALICE, 6)
     group.pump(THIRD)
     group.run_until(lambda: group.chosen(THIRD) == 5)
-    assert group.replica(THIRD).core.timeline(ALICE).ballot == NO_BALLOT
+    assert group.replica(THIRD).core.timelines.of(ALICE).ballot == NO_BALLOT
     engine = group.members[THIRD].engine
     engine.sync()
     group.crash(THIRD)

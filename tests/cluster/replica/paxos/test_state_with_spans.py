@@ -18,12 +18,12 @@ def test_a_state_brings_its_deleted_spans() -> None:
     erase = write_message(ALICE, b"2" * 16, [(0, b"", b"")], seen=1, kinds=bytes((ERASE,)))
     erase.keys = [span_key(b"", timestamp_floor(5))]
     group.call(FIRST, erase)
-    group.run_until(lambda: group.replica(FIRST).core.timeline(ALICE).floor == 1)
+    group.run_until(lambda: group.replica(FIRST).core.timelines.of(ALICE).floor == 1)
     group.start(THIRD)
     group.run_until(lambda: group.votes(THIRD))
     late = group.replica(THIRD)
     late.note_behind(group.now, FIRST, ALICE, 2)
     group.pump(THIRD)
-    group.run_until(lambda: late.core.timeline(ALICE).chosen == 2)
+    group.run_until(lambda: late.core.timelines.of(ALICE).chosen == 2)
     assert late.core.counters.totals["states_installed"] == 1
-    assert late.core.timeline(ALICE).deleted_spans == (DeletedSpan(b"", timestamp_floor(5), 1),)
+    assert late.core.timelines.of(ALICE).deleted_spans == (DeletedSpan(b"", timestamp_floor(5), 1),)

@@ -264,10 +264,10 @@ def test_timelines_of_which_nothing_is_hidden_stay_out_of_memory() -> None:
     replica = group.replica(FIRST)
     group.run_until(lambda: replica.core.counters.totals.get("rows_evicted") == len(versions))
     group.run(0.2)
-    before = replica.core.in_memory()
+    before = replica.core.timelines.in_memory()
     assert before < len(versions)
     (part,) = bucket.ask(1 << 20, busy=False)[1]
-    assert part.timelines == [] and replica.core.in_memory() <= before + 1, "the system timeline at the most"
+    assert part.timelines == [] and replica.core.timelines.in_memory() <= before + 1, "the system timeline at the most"
 
 
 def test_an_answer_ends_after_so_many_timelines_also_if_it_has_nothing_to_tell_of_them(

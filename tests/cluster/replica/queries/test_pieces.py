@@ -108,11 +108,11 @@ def test_the_head_of_a_timeline_with_an_open_entry_behind_its_meta_row_is_not_co
     group = ScriptedGroup(4, ReplicaSettings(meta_delay_s=1e6))
     put(group, ALICE, 0)
     core = group.replica(SECOND).core
-    core.evict(core.timeline(ALICE))
+    core.timelines.evict(core.timelines.of(ALICE))
     open_accept(group, SECOND, (0, group.replica(FIRST).core.life), b"o")
     group.cut_off(SECOND)
     group.run(0.01)
-    core.evict(core.timeline(ALICE))
+    core.timelines.evict(core.timelines.of(ALICE))
     group.call(SECOND, AskPieces([], [], b"", 1, [ALICE]))
     assert not confirms(group, SECOND, ALICE, 1)
 
@@ -121,11 +121,11 @@ def test_the_other_timelines_can_be_confirmed_afterwards() -> None:
     group = ReplicaGroup(5)
     put(group, ALICE, 1)
     core = group.replica(SECOND).core
-    core.evict(core.timeline(ALICE))
+    core.timelines.evict(core.timelines.of(ALICE))
     core.versions.forget([ALICE])
     assert not confirms(group, SECOND, ALICE, 1)
     group.call(SECOND, AskPieces([], [], b"", 1, [ALICE]))
-    assert confirms(group, SECOND, ALICE, 1) and not core.holds(ALICE)
+    assert confirms(group, SECOND, ALICE, 1) and not core.timelines.holds(ALICE)
 
 
 def test_a_damaged_meta_row_among_the_other_timelines_fails_only_its_own() -> None:
@@ -133,8 +133,8 @@ def test_a_damaged_meta_row_among_the_other_timelines_fails_only_its_own() -> No
     put(group, ALICE, 1)
     put(group, BOB, 2)
     core = group.replica(SECOND).core
-    core.isolates_errors = True
-    core.evict(core.timeline(ALICE))
+    core.isolation.is_on = True
+    core.timelines.evict(core.timelines.of(ALICE))
     core.versions.forget([ALICE])
     core.engine.put(meta_key(ALICE), b"x")
     found = group.call(SECOND, AskPieces([BOB], [b""], b"", 1, [ALICE]))
@@ -168,7 +168,7 @@ def test_a_piece_has_the_version_of_a_jump_once_that_is_chosen() -> None:
     put(group, ALICE, 1)
     group.replica(FIRST).core.bases = VersionBases({ALL_TABLES: LEAST_BASE})
     group.send(FIRST, write_message(ALICE, rid(2), [(2, b"", b"v")], seen=1))
-    group.run_until(lambda: group.replica(SECOND).core.timeline(ALICE).record)
+    group.run_until(lambda: group.replica(SECOND).core.timelines.of(ALICE).record)
     token = group.send(SECOND, AskPieces([ALICE], [b""], b"", 10, []))
     group.run(0.1)
     early, late = group.answers[token], pieces(group, SECOND, ALICE)

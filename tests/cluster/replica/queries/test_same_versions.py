@@ -148,7 +148,7 @@ def test_what_a_learner_has_copied_as_accepted_is_another_version() -> None:
     write_entries(group, 1)
     core, life = group.replica(THIRD).core, group.replica(SECOND).core.life
     value = Value(life, 0, [rid(9)], bytes((PUT,)), [item_key(9)], [b"x"])
-    group.replica(THIRD).acceptor.learn(core.timeline(ALICE), (2, life), value)
+    group.replica(THIRD).acceptor.learn(core.timelines.of(ALICE), (2, life), value)
     group.run(0.1)
     assert not is_same(group, THIRD, 1)
 
@@ -168,8 +168,8 @@ def test_a_timeline_that_is_mended_is_another_until_its_state_is_on_disk() -> No
     group = ScriptedGroup(7)
     write_entries(group, 3)
     replica = group.replica(THIRD)
-    replica.catch_up.mend(replica.core.timeline(ALICE), FIRST, group.now)
-    replica.core.timeline(ALICE).asked_until = 0.0
+    replica.catch_up.mend(replica.core.timelines.of(ALICE), FIRST, group.now)
+    replica.core.timelines.of(ALICE).asked_until = 0.0
     rows = [item_key(1) + (1).to_bytes(8, "big")]
     state = State(ALICE, 3, NO_BALLOT, (-1, 0, 0), 0, 0, [], b"", b"", rows, [bytes(9) + b"x"])
     group.inject(FIRST, THIRD, state)
@@ -185,10 +185,10 @@ def test_what_has_left_memory_is_answered_without_coming_back() -> None:
     group.call(THIRD, AskVersions([SYSTEM]))
     group.run(0.1)
     core = group.replica(THIRD).core
-    assert not core.holds(ALICE)
+    assert not core.timelines.holds(ALICE)
     assert is_same(group, THIRD, 2)
     assert versions_of(group, THIRD) == (2, False)
-    assert not core.holds(ALICE)
+    assert not core.timelines.holds(ALICE)
 
 
 def test_what_the_cache_has_lost_to_others_is_there_again_after_it_was_asked_for_by_key() -> None:
@@ -198,7 +198,7 @@ def test_what_the_cache_has_lost_to_others_is_there_again_after_it_was_asked_for
     for start in range(0, 200, 50):
         group.call(THIRD, AskVersions(others[start : start + 50]))
     core = group.replica(THIRD).core
-    assert core.holds(ALICE)
+    assert core.timelines.holds(ALICE)
     assert not is_same(group, THIRD, 2), "its row is full of others"
     assert versions_of(group, THIRD) == (2, False)
     assert is_same(group, THIRD, 2)
@@ -237,7 +237,7 @@ def test_the_next_life_knows_at_once_what_was_clean_and_that_it_was_chosen() -> 
     group.run_until(lambda: group.votes(THIRD))
     core = group.replica(THIRD).core
     assert core.versions.cache.warm
-    assert not core.holds(ALICE)
+    assert not core.timelines.holds(ALICE)
     assert is_same(group, THIRD, 5)
     assert versions_of(group, THIRD) == (5, False)
     assert group.chosen(THIRD) == 5
@@ -322,11 +322,11 @@ def test_a_replica_that_has_only_accepted_a_horizon_has_a_horizon_hash_of_its_ow
     seen = {horizon_hash_of(group, THIRD)}
     life = group.replica(FIRST).core.life
     value = Value(life, 1, [bytes(16)], bytes((PUT,)), [HORIZON_KEY], [struct.pack("<q", 50)])
-    group.replica(THIRD).acceptor.accept(group.replica(THIRD).core.timeline(SYSTEM), (1, life), value)
+    group.replica(THIRD).acceptor.accept(group.replica(THIRD).core.timelines.of(SYSTEM), (1, life), value)
     seen.add(group.replica(THIRD).core.summaries.horizon_hash)
     group.replica(THIRD).core.engine.commit()
     seen.add(
-        BucketSummaries(group.replica(THIRD).core, group.replica(THIRD).core.expiry).horizon_hash
+        BucketSummaries(core := group.replica(THIRD).core, core.expiry, core.timelines).horizon_hash
     )  # as after a start
     assert len(seen) == 3
 
@@ -335,7 +335,7 @@ def test_the_horizon_hash_is_shared_again_when_the_bucket_of_an_accepted_horizon
     group = ScriptedGroup(15)
     shared, replica, life = horizon_hash_of(group, THIRD), group.replica(THIRD), group.replica(FIRST).core.life
     value = Value(life, 1, [bytes(16)], bytes((PUT,)), [HORIZON_KEY], [struct.pack("<q", 50)])
-    replica.acceptor.accept(replica.core.timeline(SYSTEM), (1, life), value)
+    replica.acceptor.accept(replica.core.timelines.of(SYSTEM), (1, life), value)
     assert replica.core.summaries.horizon_hash != shared
     replica.core.owned = BucketSet.of((), replica.core.buckets)
     cleanup = MovedCleanup(replica.core)
@@ -349,7 +349,7 @@ def test_a_check_loads_no_system_timeline_of_a_bucket_without_links() -> None:
     group = ScriptedGroup(16)
     write_entries(group, 1)
     horizon_hash_of(group, THIRD)
-    assert not group.replica(THIRD).core.holds(SYSTEM)
+    assert not group.replica(THIRD).core.timelines.holds(SYSTEM)
 
 
 def test_the_horizon_hash_changes_when_a_state_of_links_is_installed() -> None:

@@ -56,7 +56,7 @@ def write(group: ReplicaGroup, random: Random, key: bytes, *, only_puts: bool = 
     items = [(at, random.choice([b"", b"\0id"]), random.randbytes(size)) for at in times]
     stamp = stamp_at(group.now + random.choice([1, 1, 1, 9]))  # the client's clock may be ahead
     request_id = (KEYED + bytes(4) if not only_puts and random.random() < 0.05 else stamp) + random.randbytes(10)
-    seen = group.replica(0).core.read_only(key).chosen
+    seen = group.replica(0).core.timelines.read_only(key).chosen
     message = write_message(key, request_id, items, seen=seen, kinds=bytes([kind]) * len(items))
     if kind in (ERASE, WIPE):
         message.keys = [span_key(timestamp_floor(times[0]), timestamp_floor(times[0] + 4)) * (kind == ERASE)]
@@ -75,7 +75,7 @@ def fill_plainly(group: ReplicaGroup) -> None:
     for key in KEYS:
         write(group, Random(key), key, only_puts=True)
     group.run(0.5)
-    group.replica(0).core.save_all_meta()
+    group.replica(0).core.meta_rows.save_all()
 
 
 def dump_all(
@@ -118,7 +118,7 @@ def test_states_in_bulk_equal_single_ones(group: ReplicaGroup, monkeypatch: pyte
     since_us = group.replica(0).core.wall_us()
     for key in random.choices(KEYS, k=25) + [KEYS[7]] * 10:
         write(group, random, key)
-    group.replica(0).core.save_all_meta()
+    group.replica(0).core.meta_rows.save_all()
     for key in random.choices(KEYS, k=6):  # their meta rows lag
         write(group, random, key)
     for key in random.sample(KEYS, 3):
@@ -127,7 +127,7 @@ def test_states_in_bulk_equal_single_ones(group: ReplicaGroup, monkeypatch: pyte
     ranks, _ = in_one_slice(cut.ranks(AskCutRanks("cut", bucket_prefix(0), bucket_prefix(BUCKETS))))
     keys, opens = ranks.timelines, {one.index for one in ranks.opens}
     versions = [chosen + (at in opens) for at, chosen in enumerate(unpack_i64(ranks.chosen))]
-    written = [(key, live.read_only(key).with_open_entry().chosen) for key in KEYS]
+    written = [(key, live.timelines.read_only(key).with_open_entry().chosen) for key in KEYS]
     assert list(zip(keys, versions, strict=True)) == [(key, version) for key, version in written if version]
 
     singles = count_singles(monkeypatch)
@@ -185,4 +185,4 @@ def test_an_error_among_many_timelines_is_blamed_on_the_one_that_fails(group: Re
     with pytest.raises(MsgspecError):
         in_one_slice(cut.ranks(AskCutRanks("cut", bucket_prefix(0), bucket_prefix(BUCKETS))))
         dump_all(cut, KEYS, 1 << 20, b"")
-    assert live.subject == KEYS[9]
+    assert live.isolation.subject == KEYS[9]

@@ -208,8 +208,8 @@ class Writer:
 
     def note_digest(self, key: bytes) -> None:
         replica = self.group.replica(self.number)
-        timeline = replica.core.timeline(key)
-        system = replica.core.timeline(SYSTEM).chosen
+        timeline = replica.core.timelines.of(key)
+        system = replica.core.timelines.of(SYSTEM).chosen
         self.digests[key, timeline.chosen, system] = replica.digests.of(timeline, timeline.chosen)[0]
 
     def link(self) -> None:

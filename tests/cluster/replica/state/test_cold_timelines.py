@@ -69,7 +69,7 @@ def test_the_state_of_many_timelines_is_read_without_a_scan_for_each() -> None:
     for entry in range(1, 5):
         assert write(group, entry) == [entry] * len(NAMES)
         group.run(2.0)
-        assert all(group.replica(number).core.in_memory() < 10 for number in range(3))
+        assert all(group.replica(number).core.timelines.in_memory() < 10 for number in range(3))
     scans = [member.engine.scans for member in group.members]  # type: ignore[attr-defined]
     assert write(group, 5) == [5] * len(NAMES)
     more = [member.engine.scans - before for member, before in zip(group.members, scans, strict=True)]  # type: ignore[attr-defined]
@@ -91,8 +91,8 @@ def evict(group: ReplicaGroup, timelines: list[bytes]) -> None:
     group.run(0.06)
     for number, member in enumerate(group.members):
         replica = group.replica(number)
-        for timeline in filter(None, map(replica.core.peek, timelines)):
-            replica.core.evict(timeline)
+        for timeline in filter(None, map(replica.core.timelines.peek, timelines)):
+            replica.core.timelines.evict(timeline)
         replica.durable(group.now, member.engine.sync())
 
 
@@ -174,7 +174,7 @@ def test_entries_after_the_meta_row_are_found_after_a_crash(lag: int, keeps_cach
     restart(group, keeps_cache=keeps_cache)
     assert [meta_row_of(group, number).chosen for number in ALL] == [1] * 3
     for number in ALL:
-        timeline = group.replica(number).core.timeline(ALICE)
+        timeline = group.replica(number).core.timelines.of(ALICE)
         assert timeline.chosen + (timeline.accepted != NO_BALLOT) == 1 + lag
         assert timeline.stamp == timeline.chosen
     assert [put(group, second) for second in range(1 + lag, 0, -1)] == list(range(1 + lag, 0, -1))
@@ -190,7 +190,7 @@ def test_an_open_entry_behind_a_current_meta_row_is_not_overlooked() -> None:
         open_accept(group, PEER, ballot, b"x")
         leave(group)
         assert is_plain_meta(group.members[PEER].engine.get(meta_key(ALICE)) or b"")
-        timeline = group.replica(PEER).core.timeline(ALICE)
+        timeline = group.replica(PEER).core.timelines.of(ALICE)
         assert (timeline.chosen, timeline.accepted, timeline.ballot) == (1, ballot, ballot)
 
 
@@ -210,7 +210,7 @@ def test_a_span_that_was_deleted_after_the_meta_row_stays_deleted() -> None:
         group.call(OWN, message)
     assert meta_row_of(group, OWN).chosen < 2
     restart(group)
-    assert group.replica(OWN).core.timeline(ALICE).hides(item_key(1, b"0"), 1)
+    assert group.replica(OWN).core.timelines.of(ALICE).hides(item_key(1, b"0"), 1)
 
 
 def test_a_promise_takes_the_place_of_the_ballot_in_the_meta_row() -> None:
@@ -220,7 +220,7 @@ def test_a_promise_takes_the_place_of_the_ballot_in_the_meta_row() -> None:
     first, promised = group.replica(OWN).core.first_ballot, (4, group.replica(THIRD).core.life)
     group.inject(THIRD, PEER, Prepare(ALICE, 2, promised))
     evict(group, [ALICE])
-    timeline = group.replica(PEER).core.timeline(ALICE)
+    timeline = group.replica(PEER).core.timelines.of(ALICE)
     assert (timeline.promised, timeline.ballot, timeline.origin) == (promised, first, first[1])
     assert put(group, 1, at=PEER) == 1
 

@@ -101,7 +101,7 @@ def test_expired_rows_are_freed_on_every_replica_with_all_their_versions_and_tom
     for number in range(3):
         replica = group.replica(number)
         assert replica.maintenance.pending == 0
-        assert replica.core.timeline(ALICE).floor == 6, "the log is not asked for the values that are gone"
+        assert replica.core.timelines.of(ALICE).floor == 6, "the log is not asked for the values that are gone"
         assert replica.core.counters.totals["rows_expired"] == 5
     assert read(group, FIRST, have=1).payloads == bytes((RANGE,)), "a delta would lack rows"
 
@@ -126,7 +126,7 @@ def test_a_row_whose_entry_is_not_known_to_be_chosen_stays_until_it_is() -> None
     group.run(1.0)
     assert token not in group.answers
     assert timestamps_on(group, FIRST) == [7, 50], "peers may ask for what it has accepted"
-    assert group.replica(FIRST).acceptor.accepted_value(group.replica(FIRST).core.timeline(ALICE)) is not None
+    assert group.replica(FIRST).acceptor.accepted_value(group.replica(FIRST).core.timelines.of(ALICE)) is not None
     group.cut = set()
     group.run_until(lambda: all(timestamps_on(group, number) == [50] for number in range(3)))
 
@@ -180,8 +180,8 @@ def test_replicas_that_differ_only_in_what_has_expired_have_one_digest() -> None
     core = group.replica(THIRD).core
     for timestamp, version in ((10, 1), (20, 2)):  # as if it had not come to free them
         core.engine.put(rows_prefix(ALICE) + item_key(timestamp) + version.to_bytes(8, "big"), bytes(9))
-    group.run_until(lambda: core.timeline(SYSTEM).chosen == 1)
-    core.timeline(ALICE).floor = group.replica(FIRST).core.timeline(ALICE).floor
+    group.run_until(lambda: core.timelines.of(SYSTEM).chosen == 1)
+    core.timelines.of(ALICE).floor = group.replica(FIRST).core.timelines.of(ALICE).floor
     digests = []
     for number in (FIRST, THIRD):
         answer = group.call(number, AskDigests(0, b"", [ALICE], pack_i64([3])))
@@ -226,14 +226,14 @@ def accept_horizon(group: ReplicaGroup, horizon: int) -> None:
     """SECOND has accepted a horizon that FIRST has proposed, and nobody tells it that it was chosen."""
     token = group.send(FIRST, horizon_message(horizon, 0))
     replica = group.replica(SECOND)
-    group.run_until(lambda: replica.core.timeline(SYSTEM).record is not None or token in group.answers)
+    group.run_until(lambda: replica.core.timelines.of(SYSTEM).record is not None or token in group.answers)
 
 
 def test_a_replica_that_does_not_know_whether_a_horizon_was_chosen_is_no_vote_until_it_has_settled_it() -> None:
     group = group_with(10, [10, 50])
     replica = group.replica(SECOND)
     accept_horizon(group, 35)
-    assert replica.core.timeline(SYSTEM).record is not None
+    assert replica.core.timelines.of(SYSTEM).record is not None
     group.crash(FIRST)
     group.events.clear()  # its last messages are lost
     answer = group.call(SECOND, AskVersions([ALICE, key_of("bob")]))
@@ -266,13 +266,13 @@ def test_horizons_are_known_after_a_restart_at_once_and_after_a_crash_in_the_mid
     group.run_until(lambda: all(group.votes(number) for number in range(3)))
     replica = group.replica(FIRST)
     value = Value(replica.core.life, 1, [], bytes((PUT,)), [horizon_key(b"t")], [struct.pack("<q", 45)])
-    replica.acceptor.accept(replica.core.timeline(SYSTEM), (7, replica.core.life), value)
+    replica.acceptor.accept(replica.core.timelines.of(SYSTEM), (7, replica.core.life), value)
     group.members[FIRST].engine.sync()
     group.crash(FIRST)
     group.start(FIRST)
     replica = group.replica(FIRST)
     assert replica.core.summaries.in_doubt(BUCKET, b"t"), "it was accepted, and maybe chosen"
     assert replica.links.summary(BUCKET, b"t").horizon == 35
-    system = replica.core.timeline(SYSTEM)
+    system = replica.core.timelines.of(SYSTEM)
     replica.acceptor.choose(system, system.accepted)
     assert replica.links.summary(BUCKET, b"t").horizon == 45 and not replica.core.summaries.in_doubt(BUCKET, b"t")

@@ -104,7 +104,7 @@ def test_a_replica_that_was_away_compares_what_has_changed_meanwhile(count: int)
     behind = compare(group, 2, 0) + compare(group, 2, 1)
     assert behind >= 5 - 1, "but for one that it was told of by itself"
     assert compared(group, 2) <= 2 * (5 + 5), "what changed, and what was written in the last moments before"
-    assert [group.replica(2).core.timeline(key).chosen for key in timelines[:5]] == [2] * 5
+    assert [group.replica(2).core.timelines.of(key).chosen for key in timelines[:5]] == [2] * 5
 
 
 def test_what_a_crash_left_unmarked_is_told_all_the_same() -> None:
@@ -123,7 +123,7 @@ def test_what_a_crash_left_unmarked_is_told_all_the_same() -> None:
     group.start(2)
     group.run_until(lambda: all(group.votes(number) for number in range(3)))
     compare_all(group)
-    told = [group.replica(2).core.timeline(key).chosen for key in timelines]
+    told = [group.replica(2).core.timelines.of(key).chosen for key in timelines]
     assert min(told) >= 3, "entry 3 is proven by entry 4, which a majority has accepted"
 
 
@@ -154,7 +154,7 @@ def test_the_journal_keeps_what_is_young_or_a_peer_lacks_and_nothing_else() -> N
     group.start(2)
     group.run_until(lambda: group.votes(2))
     assert compare(group, 2, 0) + compare(group, 2, 1) > 0
-    assert [group.replica(2).core.timeline(key).chosen for key in timelines] == [2] * 40
+    assert [group.replica(2).core.timelines.of(key).chosen for key in timelines] == [2] * 40
 
 
 def test_who_was_away_for_longer_than_the_journal_reaches_compares_everything_once() -> None:
@@ -176,7 +176,7 @@ def test_who_was_away_for_longer_than_the_journal_reaches_compares_everything_on
     group.run_until(lambda: group.votes(2))
     too_old = group.replica(0).core.counters.totals.get("catch_up_too_old", 0)
     assert compare(group, 2, 0) + compare(group, 2, 1) > 0
-    assert [group.replica(2).core.timeline(key).chosen for key in timelines] == [7] * 50
+    assert [group.replica(2).core.timelines.of(key).chosen for key in timelines] == [7] * 50
     assert group.replica(0).core.counters.totals["catch_up_too_old"] == too_old + 1
     seen = compared(group, 2)
     assert compare(group, 2, 0) == 0
@@ -236,7 +236,7 @@ def test_after_any_losses_and_crashes_comparisons_bring_everything_that_anybody_
     for _ in range(3):
         group.run(1.5)
         compare_all(group)
-    held = [[group.replica(number).core.timeline(key).chosen for key in timelines] for number in range(3)]
+    held = [[group.replica(number).core.timelines.of(key).chosen for key in timelines] for number in range(3)]
     assert held[0] == held[1] == held[2]
     assert all(chosen >= version - 1 for chosen, version in zip(held[0], versions.values(), strict=True))
 

@@ -63,7 +63,7 @@ def test_the_next_write_jumps_once_and_a_replica_that_has_missed_it_catches_up_b
 def test_an_open_jump_proves_no_version_and_is_completed_by_a_replica_without_the_base() -> None:
     group = at_version_two(0)
     group.send(0, write_message(ALICE, b"3" * 16, [(3, b"", b"value")], seen=2))
-    group.run_until(lambda: all(group.replica(peer).core.timeline(ALICE).record for peer in (1, 2)))
+    group.run_until(lambda: all(group.replica(peer).core.timelines.of(ALICE).record for peer in (1, 2)))
     group.crash(0)
     votes = Votes(3)
     for peer in (1, 2):

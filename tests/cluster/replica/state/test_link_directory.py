@@ -43,7 +43,7 @@ class Linked:
         self.replica = self.group.replica(FIRST)
 
     def write(self, items: dict[bytes, bytes | None]) -> None:
-        message = write_message(SYSTEM, rid(next(_ids)), [], seen=self.replica.core.timeline(SYSTEM).chosen)
+        message = write_message(SYSTEM, rid(next(_ids)), [], seen=self.replica.core.timelines.of(SYSTEM).chosen)
         message.kinds = bytes(DELETE if value is None else PUT for value in items.values())
         message.keys[:], message.values[:] = items, [value or b"" for value in items.values()]
         message.counts = pack_u32([len(items)])

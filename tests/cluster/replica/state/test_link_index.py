@@ -22,7 +22,7 @@ _ids = count(1)
 
 
 def write(group: ReplicaGroup, items: dict[bytes, bytes | None], system: bytes = SYSTEM) -> None:
-    message = write_message(system, rid(next(_ids)), [], seen=group.replica(FIRST).core.timeline(system).chosen)
+    message = write_message(system, rid(next(_ids)), [], seen=group.replica(FIRST).core.timelines.of(system).chosen)
     message.kinds = bytes(DELETE if value is None else PUT for value in items.values())
     message.keys[:], message.values[:] = items, [value or b"" for value in items.values()]
     message.counts = pack_u32([len(items)])
@@ -77,7 +77,7 @@ def test_links_are_read_anew_after_their_timeline_was_mended() -> None:
     replica = group.replica(FIRST)
     write(group, {link_with(0, {}).key: encode_link(link_with(0, {1: 1}))})
     assert replica.links.of_table(BUCKET, b"t").links
-    system = replica.core.timeline(SYSTEM)
+    system = replica.core.timelines.of(SYSTEM)
     system.mending = True
     replica.catch_up.install_first(system, IncomingState(version=1))
     assert not replica.links.of_table(BUCKET, b"t").links

@@ -13,6 +13,6 @@ def test_meta_rows_of_many_timelines_wait_for_further_entries_but_not_for_ever(t
     for number in range(timelines):
         group.put(0, key_of(f"o{number}"), bytes([number]) * 16, [(1, b"", b"v")])
     group.run(9.0)
-    assert bool(group.replica(0).core.unsaved) == waits
+    assert bool(group.replica(0).core.meta_rows.unsaved) == waits
     group.run(15.0)
-    assert not group.replica(0).core.unsaved
+    assert not group.replica(0).core.meta_rows.unsaved

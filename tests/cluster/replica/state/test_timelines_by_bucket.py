@@ -6,9 +6,9 @@ import random
 
 import pytest
 from timetier.cluster.keys import bucket_prefix
-from timetier.cluster.replica.state.replica_state import Timelines
 from timetier.cluster.replica.state.rows import TimelineMeta
 from timetier.cluster.replica.state.timeline import Timeline
+from timetier.cluster.replica.state.timeline_cache import Timelines
 
 
 def timeline(bucket: int, number: int) -> Timeline:
@@ -33,9 +33,9 @@ def test_timelines_are_found_whatever_enters_and_leaves_in_between(seed: int) ->
                 expected = [one.key for key, one in timelines.items() if key[:4] in wanted]
                 assert sorted(one.key for one in timelines.of_buckets(wanted)) == sorted(expected)
             case "begin" if rng.random() < 0.2:
-                timelines.begin()
+                timelines.index_by_bucket(True)
             case "end" if rng.random() < 0.2:
-                timelines.end()
+                timelines.index_by_bucket(False)
 
 
 def test_timelines_are_sorted_in_slices_and_forgotten_in_slices() -> None:
@@ -44,8 +44,8 @@ def test_timelines_are_sorted_in_slices_and_forgotten_in_slices() -> None:
         one = timeline(number, 0)
         timelines[one.key] = one
     assert not timelines.sort(30), "nothing to do before buckets move"
-    timelines.begin()
+    timelines.index_by_bucket(True)
     assert [timelines.sort(30) for _ in range(4)] == [True, True, True, False]
-    timelines.end()
+    timelines.index_by_bucket(False)
     assert [timelines.sort(30) for _ in range(4)] == [True, True, True, False]
     assert len(timelines) == 100

@@ -118,7 +118,7 @@ def test_a_note_survives_restarts_and_a_transfer_of_state() -> None:
     group.run_until(lambda: group.votes(THIRD))
     assert group.replica(THIRD).note_behind(group.now, FIRST, ALICE, 60)
     group.pump(THIRD)
-    group.run_until(lambda: group.replica(THIRD).core.timeline(ALICE).chosen == 60)
+    group.run_until(lambda: group.replica(THIRD).core.timelines.of(ALICE).chosen == 60)
     assert group.replica(THIRD).core.counters.totals.get("states_installed", 0) > 0
     group.run(0.5)
     assert told(group, THIRD) == [(ALICE, 60, 3, 0)]

@@ -71,7 +71,7 @@ def test_a_replica_that_is_behind_evicts_only_after_it_has_caught_up() -> None:
     group.run_until(lambda: idle(group))
     for number in range(3):
         assert look(group, number) == ({}, ["f"])
-        assert group.replica(number).core.timeline(ALICE).chosen == 2
+        assert group.replica(number).core.timelines.of(ALICE).chosen == 2
 
 
 def test_a_replica_keeps_its_rows_until_it_has_what_was_written_between_the_parts_of_a_scan() -> None:
@@ -87,7 +87,7 @@ def test_a_replica_keeps_its_rows_until_it_has_what_was_written_between_the_part
     commit(group, FIRST, msgspec.structs.replace(link, later=[(int(link.owner_hashes()[0]), 2)]), 3, 0)
     group.run(2)
     group.run_until(lambda: idle(group))
-    assert group.replica(THIRD).core.timeline(ALICE).chosen == 2
+    assert group.replica(THIRD).core.timelines.of(ALICE).chosen == 2
     assert look(group, THIRD) == look(group, FIRST)
 
 
@@ -146,11 +146,11 @@ def test_a_state_transfer_waits_for_the_links_that_its_rows_went_to() -> None:
     replica = group.replica(THIRD)
     replica.note_behind(group.now, FIRST, ALICE, 60)
     group.pump(THIRD)
-    while replica.core.timeline(ALICE).chosen < 60:
+    while replica.core.timelines.of(ALICE).chosen < 60:
         group.step()
-        timeline = replica.core.timeline(ALICE)
+        timeline = replica.core.timelines.of(ALICE)
         if timeline.chosen == 60:
-            assert replica.core.timeline(SYSTEM).chosen == 1
+            assert replica.core.timelines.of(SYSTEM).chosen == 1
     group.run(2)
     group.run_until(lambda: idle(group))
     assert look(group, THIRD) == ({}, ["f"])
@@ -164,7 +164,7 @@ def test_a_state_that_survives_a_crash_has_its_links_with_it() -> None:
     third.run_maintenance = lambda now: False  # type: ignore[method-assign]  # an eviction would note it too
     third.note_behind(group.now, FIRST, ALICE, 60)
     group.pump(THIRD)
-    group.run_until(lambda: third.core.timeline(ALICE).chosen == 60)
+    group.run_until(lambda: third.core.timelines.of(ALICE).chosen == 60)
     group.members[THIRD].engine.sync()
     group.crash(THIRD)
     group.start(THIRD)
@@ -207,10 +207,10 @@ def test_a_replica_that_knows_to_be_behind_its_links_gives_neither_a_vote_nor_da
     run_maintenance = behind.run_maintenance
     behind.run_maintenance = lambda now: False  # type: ignore[method-assign]  # the eviction would fetch what is missing
     commit(group, FIRST, link_of(2), 3, 0)
-    group.run_until(lambda: behind.core.timeline(SYSTEM).chosen == 1)
+    group.run_until(lambda: behind.core.timelines.of(SYSTEM).chosen == 1)
     message = Check([ALICE], pack_i64([-1]), bytes((RANGE,)), [b""], pack_u32([10]))
     token = group.send(THIRD, message)
-    assert behind.core.timeline(ALICE).chosen == 1
+    assert behind.core.timelines.of(ALICE).chosen == 1
     group.run_until(lambda: token in group.answers)
     answer = group.answers[token]
     assert isinstance(answer, Checked)

@@ -14,7 +14,7 @@ KEY = moving_key()
 def values_of(groups: RebalancingGroups, group: int, number: int) -> list[bytes]:
     """Return what a replica knows to be written to the timeline, chosen or not."""
     replica = groups.replica((group, number))
-    timeline = replica.core.timeline(KEY)
+    timeline = replica.core.timelines.of(KEY)
     open_one = replica.acceptor.accepted_value(timeline)
     last = timeline.chosen + (open_one is not None)
     return [replica.acceptor.read_value(timeline, entry).values[0] for entry in range(1, last + 1)]
@@ -43,7 +43,7 @@ def test_a_move_that_is_begun_again_copies_the_kept_changes_again() -> None:
     groups.next(batch=len(MOVING))
     groups.preview((1, 0))
     new = groups.replica((1, 0))
-    assert new.core.timeline(KEY).floor, "it has got a whole state"
+    assert new.core.timelines.of(KEY).floor, "it has got a whole state"
     groups.next(batch=0)
     groups.turn()
     groups.next(done=True)
@@ -52,7 +52,7 @@ def test_a_move_that_is_begun_again_copies_the_kept_changes_again() -> None:
     version = groups.growth.version + 1
     groups.tell(Rebalancing(version, 1, 2, turns=((version, 0),)))
     groups.move((1, 0))
-    assert [entry.version for entry in new.core.kept.after(new.core.timeline(KEY), 0)] == [*range(1, writes + 1)]
+    assert [entry.version for entry in new.core.kept.after(new.core.timelines.of(KEY), 0)] == [*range(1, writes + 1)]
 
 
 def test_a_replica_that_prepares_for_a_seal_serves_but_confirms_nothing_unseen() -> None:
@@ -129,7 +129,7 @@ def test_a_group_that_was_left_does_not_confirm_that_a_timeline_is_empty() -> No
     digest = groups.replica((0, 0)).core.versions.digest(KEY)
     for number in range(2):
         groups.groups[0].call(number, AskVersions([KEY]))
-        groups.replica((0, number)).core.timeline(KEY)
+        groups.replica((0, number)).core.timelines.of(KEY)
     groups.move()
     groups.write((1, 0), KEY, b"a")
     for number in range(2):
@@ -143,6 +143,6 @@ def test_votes_that_wait_for_the_disk_do_not_outlive_the_stay() -> None:
     groups = RebalancingGroups()
     groups.write((0, 0), KEY, b"a")
     core = groups.replica((0, 1)).core
-    core.send(0, Accepted(KEY, 2, (1, (0, 1, 1))), core.engine.sequence + 100)
+    core.outbox.send(0, Accepted(KEY, 2, (1, (0, 1, 1))), core.engine.sequence + 100)
     groups.seal()
-    assert not [message for _, _, message in core.messages if isinstance(message, Accepted)]
+    assert not [message for _, _, message in core.outbox.messages if isinstance(message, Accepted)]

@@ -32,7 +32,7 @@ SECOND, THIRD = (number for number in range(3) if number != FIRST)
 def values_of(groups: RebalancingGroups, group: int, number: int) -> list[bytes]:
     """Return the values that a replica knows to be chosen."""
     replica = groups.replica((group, number))
-    timeline = replica.core.timeline(KEY)
+    timeline = replica.core.timelines.of(KEY)
     return [replica.acceptor.read_value(timeline, entry).values[0] for entry in range(1, timeline.chosen + 1)]
 
 
@@ -253,7 +253,7 @@ def test_a_replica_that_copied_late_has_no_vote_before_that_is_on_its_disk() -> 
     groups.apply((1, THIRD))
     groups.copy((1, THIRD), flush=False)
     core = groups.replica((1, THIRD)).core
-    assert core.timeline(KEY).last_write_batch > core.durable
+    assert core.timelines.of(KEY).last_write_batch > core.durable
     assert core.versions.look_up([KEY]) == [DIRTY]
 
 
@@ -268,7 +268,7 @@ def test_a_replica_that_copied_late_learns_what_was_chosen_meanwhile() -> None:
     groups.away.clear()
     groups.apply((1, THIRD))
     replica = groups.replica((1, THIRD))
-    replica.core.timeline(KEY)
+    replica.core.timelines.of(KEY)
 
     def compare() -> None:
         for peer in (FIRST, SECOND):
@@ -365,7 +365,7 @@ def test_a_copy_from_a_replica_that_was_behind_is_completed_from_a_majority() ->
     groups.write((0, 1), KEY, b"b", seen=1)
     groups.next(batch=len(MOVING))
     groups.preview((1, 0))
-    assert groups.replica((1, 0)).core.chosen_of([KEY]) == [1], "replica 0 is asked first"
+    assert groups.replica((1, 0)).core.timelines.chosen_of([KEY]) == [1], "replica 0 is asked first"
     groups.move()
     assert values_of(groups, 1, 0) == [b"a", b"b"]
 

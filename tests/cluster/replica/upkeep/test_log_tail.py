@@ -84,7 +84,7 @@ def test_a_replica_behind_an_emptied_tail_gets_the_state_and_then_the_same_answe
     group.run(1.0)
     replica.note_behind(group.now, SECOND, ALICE, 60)
     group.pump(THIRD)
-    group.run_until(lambda: replica.core.timeline(ALICE).chosen == 60)
+    group.run_until(lambda: replica.core.timelines.of(ALICE).chosen == 60)
     assert replica.core.counters.totals["states_installed"] >= 1
     question = Check([ALICE], pack_i64([-1]), b"\x01", [b""], pack_u32([100]))
     answer = group.call(THIRD, question)

@@ -173,7 +173,7 @@ def test_rows_are_not_read_while_a_short_log_has_only_new_items(monkeypatch: pyt
         group.put_many(FIRST, first, first + 1)
         scan.reset_mock()
         work(group)
-        assert group.replica(FIRST).core.timeline(ALICE).checked == first + 1
+        assert group.replica(FIRST).core.timelines.of(ALICE).checked == first + 1
         assert scan.called and not any(call.args[0].startswith(b"R" + ALICE) for call in scan.call_args_list)
 
 
@@ -270,7 +270,7 @@ def test_hidden_rows_of_a_state_go() -> None:
     group.cut_off(THIRD)
     for entry in (1, 2, 3):
         assert group.put(FIRST, ALICE, rid(entry), [(1, b"", b"%d" % entry)]) == (OK, entry)
-    group.replica(FIRST).core.timeline(ALICE).floor = 1
+    group.replica(FIRST).core.timelines.of(ALICE).floor = 1
     group.cut = set()
     group.replica(THIRD).note_behind(group.now, FIRST, ALICE, 3)
     group.pump(THIRD)
@@ -334,7 +334,7 @@ def test_an_open_link_that_a_state_replaces_leaves_no_chore() -> None:
     lost.keys = [link_of(1).key]
     group.send(FIRST, lost)
     group.run(0.2)
-    assert group.replica(FIRST).core.timeline(SYSTEM).record is not None
+    assert group.replica(FIRST).core.timelines.of(SYSTEM).record is not None
     for version in (2, 3):
         commit(group, SECOND, link_of(1, generation=version + 1), 100 + version, version)
     work(group)
@@ -358,7 +358,7 @@ def test_a_block_that_is_linked_after_its_tombstones_went_stays_hidden() -> None
     commit(group, FIRST, link_of(1), 100, 0)
     work(group, 0.25)
     restart(group, FIRST)
-    assert group.replica(FIRST).core.timeline(ALICE).hides(item_key(1), 1)
+    assert group.replica(FIRST).core.timelines.of(ALICE).hides(item_key(1), 1)
     assert "W" in kinds_of(group, FIRST), "the sink is told to rewrite the block"
 
 
@@ -385,7 +385,7 @@ def test_tombstones_go_after_a_visit_was_interrupted(how: str) -> None:
         change(group, DELETE, item_key(timestamp))
     group.put_many(FIRST, 17, 17)
     group.run(1.5 * KEEP_S)
-    while not group.replica(FIRST).core.timeline(ALICE).wiped:
+    while not group.replica(FIRST).core.timelines.of(ALICE).wiped:
         group.replica(FIRST).old_entries.run(group.now)
     if how == "restart":
         restart(group, FIRST)
@@ -403,7 +403,7 @@ def test_a_tombstone_goes_that_a_state_has_brought_from_a_clock_ahead() -> None:
     group.cut_off(THIRD)
     group.put_many(FIRST, 1, 1)
     change(group, DELETE, item_key(1))
-    group.replica(FIRST).core.timeline(ALICE).floor = 1
+    group.replica(FIRST).core.timelines.of(ALICE).floor = 1
     group.cut = set()
     group.replica(THIRD).note_behind(group.now, FIRST, ALICE, 2)
     group.pump(THIRD)
@@ -421,7 +421,7 @@ def test_tombstones_stay_above_live_items_and_blocks() -> None:
             commit(group, FIRST, link_of(3), 100, 0)
         change(group, DELETE, item_key(2))
         work(group)
-        timeline = group.replica(FIRST).core.timeline(ALICE)
+        timeline = group.replica(FIRST).core.timelines.of(ALICE)
         assert kinds_of(group, FIRST) == ("MR" if has_sunk else "MRRR") and not timeline.hides(item_key(1), 1)
 
 
@@ -431,7 +431,7 @@ def test_a_repair_takes_back_what_a_damaged_replica_took_for_deleted() -> None:
     change(group, DELETE, item_key(2))
     group.members[THIRD].engine.delete(min(rows(group, THIRD, b"R" + ALICE)))
     work(group)
-    timeline = group.replica(THIRD).core.timeline(ALICE)
+    timeline = group.replica(THIRD).core.timelines.of(ALICE)
     assert timeline.wiped == 2
     group.replica(THIRD).catch_up.mend(timeline, FIRST, group.now)
     group.pump(THIRD)
@@ -479,7 +479,7 @@ def test_a_new_request_needs_no_further_round_trip() -> None:
     group = without_a_log()
     for number in ALL:
         core = group.replica(number).core
-        core.evict(core.timeline(ALICE))
+        core.timelines.evict(core.timelines.of(ALICE))
     assert group.put(FIRST, ALICE, stamped(101), [(1, b"", b"x")]) == (OK, 3)
     assert not group.replica(FIRST).core.counters.totals["prepares"], "the meta row has the right to round 0"
     assert group.put(SECOND, ALICE, stamped(101), [(1, b"", b"x")]) == (OK, 3)
@@ -500,10 +500,10 @@ def test_a_link_that_is_being_read_does_not_outlive_its_tombstone() -> None:
         commit(group, FIRST, link_of(1, window=window), 100 + version, version)
     change(group, DELETE, link_of(1).key, SYSTEM)
     replica = group.replica(FIRST)
-    system = replica.core.timeline(SYSTEM)
+    system = replica.core.timelines.of(SYSTEM)
     pinned = PinnedTimeline(replica.core, system, system, system.chosen)
     replica.catch_up.on_fetch(system, SECOND, Fetch(SYSTEM, 0))
-    piece = replica.core.messages.pop()[2]
+    piece = replica.core.outbox.messages.pop()[2]
     assert isinstance(piece, State) and [version_of(name) for name in piece.row_keys] == [1, 3]
     work(group, 3 * KEEP_S)
     assert kinds_of(group, FIRST, SYSTEM) == "MR" and not pinned.holds()
@@ -522,7 +522,7 @@ def test_a_meta_row_without_a_log_keeps_all_facts() -> None:
 
 def test_replicas_that_trim_at_different_times_are_equal() -> None:
     def compared() -> str:
-        digests = [group.replica(n).digests.of(group.replica(n).core.timeline(ALICE), 4)[0] for n in ALL]
+        digests = [group.replica(n).digests.of(group.replica(n).core.timelines.of(ALICE), 4)[0] for n in ALL]
         assert None not in digests
         return verdict({n: DigestReport(4, 0, digest or b"") for n, digest in zip(ALL, digests, strict=True)}, 3)
 
@@ -568,7 +568,7 @@ def test_a_purge_deletes_the_values_that_a_state_brings_meanwhile(slices: int) -
     for _ in range(slices):
         replica.run_maintenance(group.now)
     assert not replica.has_purged(ticket)
-    replica.catch_up.mend(replica.core.timeline(ALICE), FIRST, group.now)
+    replica.catch_up.mend(replica.core.timelines.of(ALICE), FIRST, group.now)
     group.pump(SECOND)
     group.run(0.1)
     assert replica.core.counters.totals["states_installed"] == 1

@@ -118,7 +118,7 @@ def test_a_purge_ends_while_states_arrive_and_they_bring_no_replaced_value() -> 
         def fall_behind(group: BusyGroup = group) -> None:
             group.cut_off(THIRD)
             group.rewrite(b"x", at=2)
-            group.replica(FIRST).core.timeline(ALICE).floor = group.chosen(FIRST)  # as if its log had been trimmed
+            group.replica(FIRST).core.timelines.of(ALICE).floor = group.chosen(FIRST)  # as if its log had been trimmed
             group.cut = set()
             group.slow.note_behind(group.now, FIRST, ALICE, group.chosen(FIRST))
             group.pump(THIRD)
@@ -140,7 +140,7 @@ def test_a_purge_includes_an_open_entry_that_is_chosen_during_its_visit() -> Non
     assert group.chosen(THIRD) == 12
 
     def learn_late() -> None:
-        if group.slow.core.timeline(ALICE).checked:
+        if group.slow.core.timelines.of(ALICE).checked:
             group.release()
         group.run(0.1)
 

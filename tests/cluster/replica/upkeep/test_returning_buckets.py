@@ -60,7 +60,7 @@ def test_news_of_a_decision_that_come_after_the_seal_leave_no_meta_row_behind() 
     tell(ChosenAll(1, life))
     groups.next(done=True)
     delete_moved_rows(groups)
-    replica.core.save_all_meta()
+    replica.core.meta_rows.save_all()
     assert replica.handover.holds_none_of(MOVING)
 
 

@@ -96,4 +96,4 @@ def test_a_slow_replica_is_asked_for_its_final_list_again_if_it_is_needed(monkey
 
     monkeypatch.setattr(groups, "ask", late_once)
     groups.copy((1, 0))
-    assert groups.replica((1, 0)).core.chosen_of([key]) == [1]
+    assert groups.replica((1, 0)).core.timelines.chosen_of([key]) == [1]

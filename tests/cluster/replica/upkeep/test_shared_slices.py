@@ -37,12 +37,12 @@ class Lone(ReplicaGroup):
         self._requests = itertools.count(1)
 
     def write(self, key: bytes, timestamps: range, value: bytes = b"x") -> None:
-        items, seen = [(at, b"", value) for at in timestamps], self.core.timeline(key).chosen
+        items, seen = [(at, b"", value) for at in timestamps], self.core.timelines.of(key).chosen
         assert self.put(0, key, rid(next(self._requests)), items, seen=seen) == (OK, seen + 1)
 
     def empty_memory(self) -> None:
         for timeline in list(self.core._evictable()):
-            self.core.evict(timeline)
+            self.core.timelines.evict(timeline)
 
     def rows(self, key: bytes) -> int:
         return sum(1 for _ in self.core.engine.scan(rows_prefix(key), prefix_end(rows_prefix(key))))
@@ -93,7 +93,7 @@ def test_visits_of_appends_need_few_engine_batches_and_still_find_a_replaced_ite
     while group.visit():
         pass
     assert group.core.engine.commit() - before < len(TIMELINES) // 4
-    assert not any(map(group.core.holds, TIMELINES))
+    assert not any(map(group.core.timelines.holds, TIMELINES))
     assert {(group.meta(key).checked, group.rows(key)) for key in TIMELINES} == {(2, 6)}
 
 
@@ -123,14 +123,14 @@ def test_checking_many_timelines_at_once_leaves_what_visits_would() -> None:
                 items = [(at, b"", b"") for at in choose.sample(range(60), len(kinds))]
                 assert group.put(0, key, rid(turn + 1), items, kinds=kinds, seen=turn)[0] == OK
                 if choose.random() < 0.2:
-                    group.replica(0).acceptor.promise(group.core.timeline(key), (turn + 1, group.core.life))
+                    group.replica(0).acceptor.promise(group.core.timelines.of(key), (turn + 1, group.core.life))
             group.core.engine.commit()
             group.run(KEEP_S * (2 if turn < 2 else 0.8))  # the last entry is young when the one before is visited
             if turn != seed:
                 group.empty_memory()
             while group.visit():
                 pass
-            group.core.save_all_meta()
+            group.core.meta_rows.save_all()
             prefixes = [kind + key for kind in (ITEM, LOG, META) for key in keys]
             rows.extend(row for prefix in prefixes for row in group.core.engine.scan(prefix, prefix_end(prefix)))
         return rows
@@ -207,7 +207,7 @@ def test_old_log_records_go_with_their_rows_and_a_late_retry_is_refused() -> Non
     with mock.patch.object(group.core.trim_queue, "note") as visit:
         group.evict_by(link({key: 3}, event_before=2))
     assert (group.rows(key), group.entries(key), group.meta(key).floor) == (1, [3], 2)
-    assert not visit.called and not group.core.holds(key)
+    assert not visit.called and not group.core.timelines.holds(key)
     assert group.put(0, key, stamp_at(101) + bytes(10), [(1, b"", b"x")]) == (STALE, 3)
     assert group.put(0, key, stamp_at(102) + bytes(10), [(2, b"", b"x")], seen=2) == (OK, 3)
 

@@ -241,7 +241,7 @@ def test_a_retry_gets_its_key_from_the_rows_where_the_log_has_only_ids(
     for number in range(2, 12):
         keys_of(group, FIRST, appending(rid(number), bytes(1_000), seen=number - 1))
     group.run(1)
-    assert group.replica(FIRST).core.timeline(ALICE).floor > 1
+    assert group.replica(FIRST).core.timelines.of(ALICE).floor > 1
     assert keys_of(group, FIRST, message) == keys
     deletion = write_message(ALICE, rid(20), [(0, b"", b"")], seen=11, kinds=bytes((DELETE,)))
     deletion.keys = keys[:1]

@@ -113,7 +113,7 @@ def test_a_retry_gets_its_first_answer_from_below_many_reminders(monkeypatch):
     for start in range(0, 200, 20):
         room.put(*range(TYPO + start, TYPO + start + 20))
     room.group.run(1)
-    assert room.group.replica(FIRST).core.timeline(ALICE).floor > 1
+    assert room.group.replica(FIRST).core.timelines.of(ALICE).floor > 1
     for number in range(3):
         answer = room.group.call(number, message)
         assert isinstance(answer, Written) and answer.appended == [[item_key(*first[0])]]

@@ -50,7 +50,7 @@ def trim_the_log(group: ScriptedGroup, version: int) -> None:
     for entry in range(version + 1, version + 11):
         appended(group, appending(rid(100 + entry), bytes(1_000), seen=entry - 1))
     group.run(1)
-    assert group.replica(FIRST).core.timeline(ALICE).floor > version
+    assert group.replica(FIRST).core.timelines.of(ALICE).floor > version
 
 
 @pytest.mark.parametrize("source", ["log", "receipt", "rows"])
