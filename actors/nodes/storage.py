@@ -53,7 +53,7 @@ class StorageNode(NodeActor):
         self._storage.allow_votes()
 
     def _why_stalled(self) -> str:
-        return self._storage.why_stalled() if self._service is not None else ""
+        return self._storage.disk_monitor.why_stalled() if self._service is not None else ""
 
     async def retire(self) -> None:
         self._is_emptied = bool((await self.status()).get("growth", {}).get("is_emptied"))

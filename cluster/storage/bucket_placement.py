@@ -15,7 +15,9 @@ from typing import TypeVar
 
 import msgspec
 
+from ..carriers.base import Reply
 from ..errors import TimeTierError, Unavailable
+from ..messages import ApplyRebalancing, Pong
 from ..placement.rebalancing import GroupShare, Rebalancing, moving_buckets, share_of
 from ..replica.paxos.member import VOTING
 from ..replica.replica import Replica
@@ -102,8 +104,36 @@ class BucketPlacement:
         if rebalancing is not None and self._record(rebalancing) and self._life.replica is not None:
             self._steps.take(self._apply)
 
-    async def prepare(self, rebalancing: Rebalancing) -> None:
-        """Do most of the work of `place` in short steps, between which requests are served. Raises Unavailable."""
+    def begin_applying(self, message: ApplyRebalancing, reply: Reply) -> bool:
+        """Apply a state of the rebalancing, whether this replica votes or not."""
+        self._life.require_replica()
+        if message.growth.sealed:
+            self._node.tasks.spawn("bucket-seal", self._seal_batch(message, reply))
+        else:
+            self._apply_now(message, reply)
+        return True
+
+    async def _seal_batch(self, message: ApplyRebalancing, reply: Reply) -> None:
+        """Apply a state that seals a batch: its timelines are first written out, in slices."""
+        try:
+            await self._prepare(message.growth)
+            self._life.require_replica()
+        except Exception as error:
+            reply(error)
+        else:
+            self._apply_now(message, reply)
+
+    def _apply_now(self, message: ApplyRebalancing, reply: Reply) -> None:
+        reply_id = self._node.pending.enter(message, reply, self._node.now())
+        try:
+            self._steps.take(lambda r: r.core.reply(reply_id, Pong(), self._place(r, message.growth)))
+        except Exception as error:
+            waiting_reply = self._node.pending.leave(reply_id)
+            if waiting_reply is not None:  # otherwise it has already failed with all others
+                waiting_reply(error)
+
+    async def _prepare(self, rebalancing: Rebalancing) -> None:
+        """Do most of the work of `_place` in short steps, between which requests are served. Raises Unavailable."""
         async with self._preparing:
             replica = self._life.replica
             if replica is None or rebalancing.version <= replica.handover.version:
@@ -116,7 +146,7 @@ class BucketPlacement:
                     if step(lambda _: next(slices, _OVER)) is _OVER:
                         return
 
-    def place(self, replica: Replica, rebalancing: Rebalancing) -> int:
+    def _place(self, replica: Replica, rebalancing: Rebalancing) -> int:
         """Like `apply`, within a step. Return the engine batch that must be durable before the confirmation."""
         self._record(rebalancing)
         self._apply(replica)

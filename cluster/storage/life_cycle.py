@@ -20,7 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
-from ..errors import Corrupt
+from ..errors import Corrupt, Unavailable
 from ..replica.paxos.member import FENCED
 from ..replica.replica import Replica
 from ..replica.state.engine import EngineDamaged, EngineFailed, RowsUnreadable
@@ -123,6 +123,20 @@ class LifeCycle:
     def rejoining(self) -> RejoinProgress | None:
         """The progress of copying lost data, over any number of lives; None if nothing was lost."""
         return self._rejoiner.progress
+
+    def require_replica(self) -> Replica:
+        """Return the replica. Raises Unavailable unless there is one that may respond."""
+        if self.replica is None:
+            raise Unavailable(f"{self._node.name} has failed: {self.failed}", retry_after_s=REOPEN_S)
+        if not self.votes_allowed:
+            raise Unavailable(f"{self._node.name} is joining", retry_after_s=0.2)
+        return self.replica
+
+    def require_voter(self) -> Replica:
+        """Return the replica. Raises Unavailable unless it votes."""
+        replica = self.require_replica()
+        replica.require_voting()
+        return replica
 
     def _enter(self, state: LifeState, failed: str = "") -> None:
         """Make a transition. `failed`: why the new state has no life."""

@@ -21,7 +21,7 @@ from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.messages import DISK_SERVES, Disks, Settle, pack_i64
 from timetier.cluster.sink.cold_calls import choose_disk
-from timetier.cluster.storage import service, stall_detector
+from timetier.cluster.storage import disk_monitor, stall_detector
 from timetier.cluster.support.background_work import BackgroundWork
 from timetier.cluster.support.counters import Counters
 
@@ -52,7 +52,7 @@ def hanging(owner: Any, method: str) -> Iterator[None]:
 def test_a_replica_whose_flush_hangs_says_so_takes_nothing_more_and_catches_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (service, stall_detector):
+    for module in (disk_monitor, stall_detector):
         monkeypatch.setattr(module, "LONGEST_PATIENCE_S", 2.0)
 
     async def steps(tiers: ThreeTiers) -> None:

@@ -58,7 +58,7 @@ def test_the_sink_and_the_mover_do_not_yield_to_their_own_requests(tmp_path: Pat
 def test_sink_moves_and_rejoins_wait_for_their_turn_and_clients_do_not(tmp_path: Path) -> None:
     async def body() -> None:
         async with ScriptedCluster(tmp_path) as cluster:
-            life = cluster.storage["storage-0-1"]._require_replica().core.life
+            life = cluster.storage["storage-0-1"]._life.require_replica().core.life
             await fill(cluster)
             questions = [
                 Scan(0, b"t", 10, 1 << 62, b"", 1_000),

@@ -45,7 +45,7 @@ def test_the_old_database_goes_only_when_each_peer_has_what_the_other_has(tmp_pa
         def fill_up():
             disk.free = least - 1 if (tmp_path / C / "engine-2").exists() else disk.free
             if C in group.storage:
-                group.storage[C]._measure_disk()
+                group.storage[C].disk_monitor.measure()
 
         await group.start_storage_node(C, may_format=False, may_learn=True)
         await wait_for(lambda: "needs the room of its old database" in reason(group), state=lambda: reason(group))

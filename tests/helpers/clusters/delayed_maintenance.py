@@ -5,25 +5,25 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from timetier.cluster.storage.service import StorageService
+from timetier.cluster.storage.maintenance_task import MaintenanceTask
 
 DELAY_S = 0.15  # for the first replica; the others take two and three times as long, so that they differ meanwhile
 
 
 def delay_maintenance(patch: pytest.MonkeyPatch) -> None:
     """Delay the storage nodes of this process."""
-    maintain = StorageService._maintain
+    maintain = MaintenanceTask.run
 
-    async def delayed(self: StorageService) -> float:
+    async def delayed(self: MaintenanceTask) -> float:
         pause_s = await maintain(self)
         if not pause_s or _has_chores(self):
             return pause_s
         await asyncio.sleep(pause_s)
         return DELAY_S * (1 + self._node.number) if _has_chores(self) else 0.0
 
-    patch.setattr(StorageService, "_maintain", delayed)
+    patch.setattr(MaintenanceTask, "run", delayed)
 
 
-def _has_chores(node: StorageService) -> bool:
-    replica = node._life.replica
+def _has_chores(task: MaintenanceTask) -> bool:
+    replica = task._life.replica
     return replica is not None and replica.maintenance.pending > 0

@@ -67,15 +67,15 @@ def _edits(since: int) -> dict[str, dict[str, str]]:
     def _plain_message(self, indices: list[int], timeout_ms: int) -> Write:
 <old>""",
         },
-        "storage/service.py": {
+        "storage/handlers/writes.py": {
             _IMPORTS: "<old>import zlib\n",
-            "    def _write(self, message: Write, reply: Reply, *, has_waited: bool = False) -> bool:\n": """<old>\
+            "    def write(self, message: Write, reply: Reply, *, has_waited: bool = False) -> bool:\n": """<old>\
         if message.is_deflated:
             message.values, message.is_deflated = list(map(zlib.decompress, message.values)), False
-            self.counters.add("deflated_writes")
+            self._node.counters.add("deflated_writes")
 """,
-            '"takes_writes":': '"motto": self._node.config.motto, <old>',
         },
+        "storage/status_report.py": {'"takes_writes":': '"motto": self.node.config.motto, <old>'},
         "config/hot_tiers.py": {
             _IMPORTS: "<old>from ..gates import Gate\nfrom .fields import gated_key\n",
             "    disk_reserve_mb:": f'    motto: str = gated_key(Gate({since}), default="", description="")\n<old>',
