@@ -7,6 +7,8 @@ import gc
 import os
 import pickle
 import random
+import subprocess
+import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -14,6 +16,7 @@ from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
+import pyarrow.parquet as pq
 import pytest
 import ray
 from ray.data import DataContext
@@ -29,7 +32,6 @@ from timetier.actors.client import ray_dataset
 from timetier.actors.client.journal_actor import JournalActor
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.router.sink_jobs import SinkOptions
-from timetier.benchmarks import whole_table
 from timetier.cluster.client.table import access_to
 from timetier.cluster.config.model import load_config
 from timetier.cluster.datasets.table_data import live_data_of
@@ -90,11 +92,17 @@ def test_ray_data_reads_what_was_loaded_less_what_was_deleted_since(store: Store
 @pytest.mark.full
 def test_ray_data_reads_all_tiers_anew_each_time(store: Store, tmp_path: Path, ray_folder: Path) -> None:
     table = store.table("whole")
-    assert 0 < whole_table.fill(table, NAMESPACE, tmp_path, 500, 2) < 1_000
-    export = whole_table.by_export(table, NAMESPACE, ray_folder, tmp_path / "export.parquet")
-    found = {"export": export, "ray_dataset": whole_table.by_ray(table, 2)}
-    assert [(one["rows"], one["peak_mb"] > 0) for one in found.values()] == [(1_000, True)] * 2
-    assert "1,000 rows" in whole_table.text({"loaded": 1_000, "sunk": 500, "readers": found})
+    start = 1_700_000_000_000_000
+    table.write((f"owner-{number % 40}", start + number * 3_600_000_000, b"%d" % number) for number in range(1_000))
+    options = SinkOptions(before=start + 500 * 3_600_000_000, by_event_time=True, table=table.name)
+    assert asyncio.run(follow_sink(NAMESPACE, options, lambda done, total: None))["rows"] == 500
+
+    file = tmp_path / "export.parquet"
+    command = [sys.executable, "-c", "from timetier.jobs.command_line import main; main()", "export", table.name]
+    subprocess.run([*command, file, "--namespace", NAMESPACE, "--data-dir", ray_folder], check=True)
+    assert pq.read_metadata(file).num_rows == 1_000
+    batches = table.ray_dataset(parallelism=2).iter_batches(batch_size=None, batch_format="pyarrow")
+    assert sum(map(len, batches)) == 1_000
 
     dataset = table.ray_dataset(text=True, parallelism=3)
     assert len(dataset.take_all()) == 1_000
