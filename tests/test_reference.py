@@ -9,7 +9,7 @@ import click
 import pytest
 import timetier
 import yaml
-from reference import api, commands, configuration, openapi_file, routes
+from reference import api, commands, configuration, openapi_file, routes, tuning
 from reference.api import CLASSES, FUNCTIONS, arguments_of, description_of, members_of, methods_of, page
 from timetier.cluster.config.changes import _FIXED, changed_keys
 from timetier.cluster.config.model import Config, load_config
@@ -35,7 +35,7 @@ USED_BY_TABLES |= {"read_span", "count_span", "read_feed", "list_owners", "open_
 
 
 @pytest.mark.parametrize(
-    "module", [api, commands, configuration, openapi_file, routes], ids=lambda module: module.PAGE.name
+    "module", [api, commands, configuration, openapi_file, routes, tuning], ids=lambda module: module.PAGE.name
 )
 def test_the_page_is_up_to_date(module: ModuleType) -> None:
     assert module.PAGE.read_text(encoding="utf-8") == module.page(), "run `python -m tests.reference`"
@@ -47,12 +47,10 @@ def test_the_page_names_the_keys_that_a_rolling_restart_refuses() -> None:
 
 
 def test_the_defaults_on_the_page_are_those_of_the_built_in_configuration() -> None:
-    shown = {
-        section.partition("\n")[0]: {
-            key: yaml.safe_load(default) for key, default in re.findall(r"\n\| `(\w+)` \|[^|]*\| `(.*?)`", section)
-        }
-        for section in configuration.page().split("\n## ")[2:]
-    }
+    shown: dict[str, dict[str, object]] = {}
+    for section in configuration.page().split("\n## ")[2:] + tuning.page().split("\n## ")[1:]:
+        rows = re.findall(r"\n\| `(\w+)` \|[^|]*\| `(.*?)`", section)
+        shown.setdefault(section.partition("\n")[0], {}).update((key, yaml.safe_load(default)) for key, default in rows)
     built_in = load_config(None)
     shown["backup"] |= {key: shown["sink"][key] for key in configuration.SCHEDULE}
     top = shown.pop("Top-level keys")

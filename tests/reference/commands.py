@@ -12,7 +12,7 @@ import click
 from timetier.jobs.command_line import _SECTIONS, commands
 from timetier.jobs.commands.common import WithSubcommands
 
-from .markup import FOLDER, document, either, escaped, paragraph, span, table
+from .markup import FOLDER, document, either, escaped, paragraph, table
 
 PAGE = FOLDER / "commands.md"
 
@@ -26,8 +26,8 @@ _INTRODUCTION = """\
 
 <!-- Written from the help texts by `python -m tests.reference`. Edit those, not this page. -->
 
-`timetier COMMAND --help` prints these descriptions, and `timetier --version` the release. The
-[tutorial](../tutorial.md) shows the main commands at work."""
+`timetier COMMAND --help` prints these descriptions with the range of each number, and `timetier --version` the
+release. The [tutorial](../tutorial.md) shows the main commands at work."""
 _RULES = """\
 ## Conventions
 
@@ -150,8 +150,6 @@ def _meaning(option: click.Option) -> Iterator[str]:
     yield escaped(re.sub(r"\[default: (.*)\]$", r"Default: \1.", option.help or ""))
     if isinstance(option.type, click.Choice):
         yield f"One of {either(f'`{choice}`' for choice in option.type.choices)}."
-    if isinstance(option.type, click.IntRange | click.FloatRange):
-        yield f"Range: {span(option.type.min, option.type.max, above=option.type.min_open)}."
     if option.show_default:
         yield f"Default: `{str(option.default).removesuffix('.0')}`."
     if option.required:

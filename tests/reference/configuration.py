@@ -1,4 +1,4 @@
-"""The page of configuration keys, from the models. `configs/local.yaml` says which keys are for tuning."""
+"""The page of configuration keys, from the models. Those that `configs/local.yaml` marks are in `tuning.py`."""
 
 from __future__ import annotations
 
@@ -96,22 +96,26 @@ _NOTES = {
 
 def page() -> str:
     """Return the text of the page."""
-    sections = {name: model for name, field in Config.model_fields.items() if (model := _section(field))}
-    top = {name: field for name, field in Config.model_fields.items() if name not in sections}
-    parts = [_INTRODUCTION, "## Top-level keys", paragraph(f"Changes apply: {_times('', top)}."), _keys(top)]
-    for section, model in sections.items():
+    top = {name: field for name, field in Config.model_fields.items() if name not in sections()}
+    parts = [_INTRODUCTION, "## Top-level keys", paragraph(f"Changes apply: {_times('', top)}."), key_table(top)]
+    for section, model in sections().items():
         parts += [f"## {section}", paragraph(f"{_meaning(Config.model_fields[section])} {_NOTES.get(section, '')}")]
         if section == "default_table":
             continue
         fields = model.model_fields
         exceptions = _times(f"{section}.", [name for name in fields if _when(f"{section}.{name}") != _when(section)])
         parts.append(paragraph(f"Changes apply: *{_when(section)}*{exceptions and f', but {exceptions}'}."))
-        advanced = {name: fields[name] for name in _advanced_keys(section)}
+        advanced = advanced_keys(section)
         elsewhere = {*advanced, *(SCHEDULE if section == "backup" else ())}
-        parts.append(_keys({name: field for name, field in fields.items() if name not in elsewhere}))
+        parts.append(key_table({name: field for name, field in fields.items() if name not in elsewhere}))
         if advanced:
-            parts += ["For tuning, rarely needed:", _keys(advanced)]
+            parts.append(f"See also: [rarely needed keys](../internals/tuning.md#{section}).")
     return document(parts)
+
+
+def sections() -> dict[str, type[BaseModel]]:
+    """Return the model of each section by its name."""
+    return {name: model for name, field in Config.model_fields.items() if (model := _section(field))}
 
 
 def _section(field: FieldInfo) -> type[BaseModel] | None:
@@ -119,12 +123,16 @@ def _section(field: FieldInfo) -> type[BaseModel] | None:
     return next((kind for kind in kinds if isinstance(kind, type) and issubclass(kind, BaseModel)), None)
 
 
-def _advanced_keys(section: str) -> list[str]:
+def advanced_keys(section: str) -> list[str]:
+    """Return the keys of a section that are for tuning."""
+    if section == "prices":  # they change nothing but the figures of a report
+        return list(sections()[section].model_fields)
     (lines,) = re.findall(rf"^{section}:.*\n((?: .*\n)*)", LOCAL_CONFIG.read_text(), re.MULTILINE)
     return re.findall(r"^  (\w+):", lines.partition("# advanced")[2], re.MULTILINE)
 
 
-def _keys(fields: dict[str, FieldInfo]) -> str:
+def key_table(fields: dict[str, FieldInfo]) -> str:
+    """Return the table of some keys."""
     rows = [(f"`{name}`", _values(field), _default(field), _meaning(field)) for name, field in fields.items()]
     return table(["key", "values", "default", "meaning"], rows)
 
