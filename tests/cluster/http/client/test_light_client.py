@@ -112,7 +112,9 @@ def raises_without(token: str, kind: type[Exception], match: str) -> Iterator[No
 
 
 PROGRAM = """
-import asyncio, os, sys, timetier
+import asyncio, os, sys
+at_first = set(sys.modules)
+import timetier
 url, token = sys.argv[1:]
 table = timetier.connect(url, token=token).table("t")
 table.append("program", b"parent")
@@ -125,7 +127,9 @@ async def main():
     assert isinstance(store, timetier.AsyncStore) and type(store.table("t")) is timetier.AsyncTable
     print(await store.table("t").count("program", after="1970-01-01"), len(table.feed(["program"]).items))
 asyncio.run(main())
-print(*{"ray", "numpy", "pyarrow", "aiohttp", "pydantic"} & set(sys.modules))
+loaded = [sys.modules[name] for name in set(sys.modules) - at_first if "." not in name]
+installed = {one.__name__ for one in loaded if "site-packages" in (getattr(one, "__file__", None) or "")}
+print(*installed - {"timetier", "msgspec", "h11", "xxhash", "typing_extensions"})  # msgspec takes the last if it can
 """
 
 
