@@ -50,6 +50,7 @@ nav:
       - Local stores and tests: guide/testing.md
       - Using HTTP: guide/http.md
       - Reacting to changes: guide/consumers.md
+      - Time series: guide/time-series.md
       - Keeping a ledger: guide/ledger.md
       - Getting data in and out: guide/data.md
       - LangGraph and OpenAI Agents: guide/integrations.md
@@ -83,6 +84,8 @@ nav:
       - Glossary: internals/glossary.md
       - Design: internals/design.md
       - Inner limits: internals/inner-limits.md
+      - Corner cases of local stores: internals/local-store.md
+      - The adapters: internals/adapters.md
       - The protocol by example: internals/protocol-by-example.md
       - Safety rules: internals/safety-rules.md
       - Changing a format: internals/changing-formats.md

@@ -20,12 +20,12 @@ def refresh(messages: timetier.Table[str], inboxes: timetier.Table[str], convers
     """Move a conversation to the time of its last message in the inbox of each member; remove it if it is empty."""
     while True:
         members = conversation.split("+")
-        pages = inboxes.timelines(members, limit=10_000)  # before the messages, so that no older state is written
+        pages = inboxes.timelines(members, limit=1)  # their versions first, so that no older state is written
         newest = messages.timeline(conversation, limit=1).items
         with suppress(timetier.VersionConflict):  # another worker has moved another conversation
             for member, page in zip(members, pages, strict=True):
                 batch = timetier.Batch[str]()
-                for item in page.items:
+                for item in inboxes.iterate(member):
                     if item.id == conversation.encode():
                         batch.delete(item.timestamp, id=item.id)
                 deletions = timetier.Batch[str](list(batch.operations))
@@ -49,7 +49,8 @@ def keep_inboxes(store: timetier.Store) -> Iterator[str]:
 
 def inbox(store: timetier.Store, user: str) -> list[tuple[str, str]]:
     """Return a user's latest conversations, each with its last message. It takes one read."""
-    return [(item.id.decode(), item.value) for item in store.table("inboxes", values="text").timeline(user).items]
+    page = store.table("inboxes", values="text").timeline(user, limit=20)
+    return [(item.id.decode(), item.value) for item in page.items]
 
 
 def main(store: timetier.Store) -> None:

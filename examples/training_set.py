@@ -52,7 +52,7 @@ def main(store: timetier.Store, folder: Path) -> None:
     """Write histories, and make files of JSON lines of them in `folder`, which all of Ray's machines must see."""
     chats = store.table("chats")
     print(f"wrote {chats.write(histories())} messages")
-    chats.delete_timeline("chat-0")  # its user has asked for that, so it is in no later training set
+    store.erase_owner("chat-0", tables=["chats"])  # its user has asked for that, so it is in no later training set
 
     conversations = chats.ray_dataset(text=True, parallelism=2).groupby("owner", num_partitions=1)
     conversations.map_groups(samples, batch_format="pyarrow").write_json(str(folder))

@@ -51,6 +51,7 @@ T = TypeVar("T")
 
 ROOT = Path(__file__).parent.parent
 PAGE = ROOT / "docs" / "guide" / "machines.md"
+_SECURITY = ROOT / "docs" / "reference" / "security.md"
 _UPGRADES, _OUTAGE = ROOT / "docs" / "guide" / "upgrades.md", "An outage on several machines"
 HEAD, ZONE_A, ZONE_B, ZONE_C = MACHINES = ("10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4")  # as the page calls them
 WORKER = "10.0.0.5"  # of other people's jobs: it is in Ray only during one event
@@ -114,6 +115,12 @@ def steps(page: str) -> list[Step]:
                 machines = MACHINES if where == "each machine" else (where or HEAD,)
                 found.append(Step(section, machines, words.rstrip()))
     return found
+
+
+def certificate_step() -> Step:
+    """Return the commands to which the page refers for its certificate."""
+    (recipe,) = re.findall(r"```sh\n(umask 077\nopenssl.*?)```", _SECURITY.read_text(), re.DOTALL)
+    return Step(_START, (HEAD,), f"(cd /opt/timetier && sh -e) <<'END'\n{recipe}END")
 
 
 class Machines:
@@ -348,7 +355,7 @@ class Trial:
         self._machines, self._folder = machines, folder
         rows, sample = pq.read_table(ROOT / _SAMPLE), str(folder / "commits.parquet")
         pq.write_table(rows[::_EVERY], sample)
-        self._steps = steps(PAGE.read_text().replace(_SAMPLE, sample))
+        self._steps = [certificate_step(), *steps(PAGE.read_text().replace(_SAMPLE, sample))]
         self._steps += [step for step in steps(_UPGRADES.read_text()) if step.section == _OUTAGE]
         self._started_at = time.monotonic()
         self._client: Client

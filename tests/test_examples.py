@@ -96,6 +96,31 @@ def test_the_examples_of_the_page_give_what_it_says() -> None:
         run_examples(code, **names)
 
 
+def test_a_repeated_notification_leaves_the_inbox_of_the_page_as_it_is(store: timetier.Store) -> None:
+    inbox, _ = guide_blocks("applications.md", "Build an inbox", "python")
+    again = """
+>>> notify("zoe", "like", "e2", "2024-05-01T10:00Z", "Bob likes it")
+>>> show("zoe"), show("nobody")
+([('Bob likes it', 'read'), ('Ann asks you', 'read')], [])
+"""
+    run_examples(inbox + again, store=store)
+
+
+def test_the_examples_of_time_series_give_what_their_page_says() -> None:
+    run_examples(examples(page=ROOT / "docs" / "guide" / "time-series.md"))
+
+
+@pytest.mark.full
+def test_the_job_of_the_page_on_time_series_copies_each_reading_once(ray_store: timetier.Store) -> None:
+    readings = ray_store.table("readings", values="json")
+    readings.put_many([("oven", "2024-01-15", {"temp": 100}), ("oven", "2024-01-16", {"temp": 20})])
+    code = examples(ray=True, page=ROOT / "docs" / "guide" / "time-series.md")
+    for _ in range(2):
+        exec(code, {"timetier": timetier, "store": ray_store, "readings": readings})
+    copy = ray_store.table("readings_fahrenheit", values="json")
+    assert [item.value for item in copy.iterate("oven", oldest_first=True)] == [{"temp": 212}, {"temp": 68}]
+
+
 @pytest.mark.full
 def test_a_temporary_cluster_issues_links_at_its_gateway(ray_store: timetier.Store) -> None:
     assert "/v1/links/" in ray_store.issue_link("posts", "bob", 0).url
@@ -131,11 +156,11 @@ def test_the_requests_of_the_http_page_do_what_it_says(typed: Callable[[str, Pat
     assert (set(json.loads(issued)), json.loads(revoked)) == ({"token", "expires"}, {"subject": "ann"})
 
 
-def test_the_chat_of_the_page_shows_old_and_new_messages_once(store: timetier.LocalStore) -> None:
-    (code,) = guide_blocks("applications.md", "Build a chat", "python")
+def test_the_chat_for_the_terminal_shows_old_and_new_messages_once(store: timetier.LocalStore) -> None:
+    program = str(ROOT / "examples" / "terminal_chat.py")
     room = store.table("chat", values="json")
     room.append_many([("lobby", {"author": "bob", "text": text}) for text in ("one", "two")])
-    command = ["env", "-u", "RAY_ADDRESS", f"TIMETIER_DATA={store.folder}", sys.executable, "-c", code, "ann"]
+    command = ["env", "-u", "RAY_ADDRESS", f"TIMETIER_DATA={store.folder}", sys.executable, program, "ann"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as chat:
         deadline = threading.Timer(TIMEOUT_S, chat.kill)  # a missing line would block `readline` forever
         deadline.start()
