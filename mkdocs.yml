@@ -86,6 +86,12 @@ nav:
       - Inner limits: internals/inner-limits.md
       - Corner cases of local stores: internals/local-store.md
       - The adapters: internals/adapters.md
+      - Tiering in detail: internals/tiering.md
+      - Recovery in detail: internals/recovery-details.md
+      - Operation in detail: internals/operations.md
+      - Rarely needed keys: internals/tuning.md
+      - Reports of commands: internals/reports.md
+      - Upgrades from before 0.9: internals/earlier-releases.md
       - The protocol by example: internals/protocol-by-example.md
       - Safety rules: internals/safety-rules.md
       - Changing a format: internals/changing-formats.md

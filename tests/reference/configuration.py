@@ -109,7 +109,7 @@ def page() -> str:
         elsewhere = {*advanced, *(SCHEDULE if section == "backup" else ())}
         parts.append(key_table({name: field for name, field in fields.items() if name not in elsewhere}))
         if advanced:
-            parts.append(f"See also: [rarely needed keys](../internals/tuning.md#{section}).")
+            parts.append(f"[Rarely needed keys](../internals/tuning.md#{section})")
     return document(parts)
 
 
