@@ -19,9 +19,9 @@ pytestmark = pytest.mark.long
 ROOT = Path(__file__).parent.parent
 GUARANTEES = (ROOT / "docs/reference/guarantees.md").read_text()
 PROMISES = (ROOT / "docs/internals/promises.md").read_text()
-CITED = {  # by guarantee
+CITED = {  # by promise: a section, or each of its subsections
     section.partition("\n")[0]: " ".join(re.findall(r"\*Checked by\*(.*?)(?:\n\n|\Z)", section, re.DOTALL))
-    for section in PROMISES.split("\n### ")[1:]
+    for section in re.split(r"\n###? ", re.sub(r"\n## .*\n(?=\n### )", "", PROMISES))[1:]
 }
 BENCHMARKS = ("tests/benchmarks/", "tests/integrations/test_benchmark.py")
 
@@ -89,7 +89,9 @@ def test_each_test_is_in_exactly_one_tier(markers: dict[str, list[str]], tiers: 
 
 def test_each_guarantee_keeps_a_test_in_the_gate(tiers: dict[str, set[str]]) -> None:
     assert len(CITED) > 40
-    assert list(CITED) == re.findall(r"^### (.*)", GUARANTEES, re.MULTILINE)
+    promised, guaranteed = (re.findall(r"^##+ (.*)", page, re.MULTILINE) for page in (PROMISES, GUARANTEES))
+    sections = re.findall(r"^## (.*)", PROMISES, re.MULTILINE)
+    assert guaranteed == [*sections, "What is not guaranteed"] and len(set(promised)) == len(promised)
     assert [name for name, citation in CITED.items() if not those_in(files_in(citation), tiers["run"])] == []
 
 

@@ -14,7 +14,7 @@ from clusters.storage_cluster import POLICY
 from clusters.sync_tiers import SMALL_BLOCKS, BlockingTiers, blocking_tiers
 from servers.faulty_proxy import Proxy
 from servers.minio_server import Minio
-from support.page_examples import MINUTE_US, PAGE, fill
+from support.page_examples import MINUTE_US, fill
 from timetier.cluster.blocks.block import checksum
 from timetier.cluster.cold_placement import ObjectPrefix
 from timetier.cluster.datasets import overlays
@@ -22,6 +22,7 @@ from timetier.cluster.object_stores.cloud import open_store
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import ClusterOptions, run_command
 
+PAGE = Path(__file__).parents[3] / "docs" / "internals" / "cold-format.md"
 TABLES = {"moments": POLICY}
 FILLED = [(b"alice", 100), (b"bob", 100), (b"carol", 100)]
 _STORE_OF_THE_PAGE = 'S3FileSystem(region="eu-west-1")'
@@ -87,6 +88,12 @@ def test_blocks_on_disks_are_listed_as_lines_or_as_one_object(shell: Shell, tmp_
 
         tiers.table("moments").delete("carol", 0)
         assert sum(block["outdated"] for block in shell.blocks(tiers)) == 1 and "1 may have rows" in shell.errors
+        with pytest.raises(SystemExit, match="outdated"):
+            run_the_program_of_the_page("LocalFileSystem()")
+        tiers.quiesce()
+        tiers.sink("moments")
+        assert not any(block["outdated"] for block in shell.blocks(tiers))
+        assert run_the_program_of_the_page("LocalFileSystem()") == [*FILLED[:2], (b"carol", 99)]
 
         tiers.thread.run(tiers.tiers.storage.stop_nodes("cold-0-0"))
         assert {block["node"] for block in shell.blocks(tiers)} == {"cold-0-1"}
