@@ -84,6 +84,7 @@ nav:
       - Glossary: internals/glossary.md
       - Design: internals/design.md
       - Inner limits: internals/inner-limits.md
+      - Corner cases of calls: internals/corner-cases.md
       - Corner cases of local stores: internals/local-store.md
       - The adapters: internals/adapters.md
       - Tiering in detail: internals/tiering.md
