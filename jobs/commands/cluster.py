@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import os
 import tempfile
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -72,70 +74,101 @@ _ROOM_BYTES = 1 << 20  # free space that a data folder needs at least
 # Passed by the supervisor: its data folder, spelled as at the first start, whereas --data-dir resolves links.
 @click.option("--supervised", type=click.Path(path_type=Path), hidden=True)
 @cluster_options
-def up(
-    config_file: Path | None,
-    timeout_s: float,
-    client_port: int | None,
-    foreground: bool,
-    one_machine: bool,
-    from_survivors: bool,
-    yes: bool,
-    supervised: Path | None,
-    cluster: ClusterOptions,
-) -> int:
+def up(**options: Any) -> int:
     """Start a cluster in the background.
 
     Without --address it also starts a local Ray for the data folder, and a supervisor that restarts both if Ray
     crashes. If the cluster runs already, it starts only the actors that are missing. The exit status is 0 if the
     Router and all nodes serve; an HTTP gateway that can't, as when its port is taken, is an alarm.
     """
-    from ...cluster.identity.folder_identity import Refused
-    from ..supervisor import RUNS_IN_PART, Orders, supervise_in_background, supervise_in_foreground
+    start = _Start(**options)
+    return start.in_foreground() if start.foreground else start.in_background()
 
-    if foreground and cluster.address is not None:
-        raise click.UsageError("--foreground runs a local Ray: leave out --address, and unset RAY_ADDRESS")
-    cluster = cluster._replace(data_dir=supervised or cluster.data_dir)
-    config = None if config_file is None else cluster.load_config(config_file)
-    folder = cluster.data_dir or (Path(config.data_dir) if config is not None else default_data_dir())
-    if is_local_folder(folder):
-        raise ConfigError(
-            f"{folder} has the data of a local store: start the cluster in another folder, and move them there with "
-            "`timetier backup` and `timetier restore`"
-        )
-    namespace = cluster.given_namespace or (NAMESPACE if config is None else config.namespace)
-    orders = Orders(str(folder.absolute()), namespace, timeout_s, client_port)
-    if foreground:
-        _make_data_folder(folder)
-        make_folder_durably(folder / "ray")
-        flags = {"--json": cluster.as_json, "--one-machine": one_machine, "--from-survivors": from_survivors}
-        flags["--yes"] = yes
-        options = [] if config_file is None else [f"--config={config_file}"]
-        options += [flag for flag, is_set in flags.items() if is_set]
-        return supervise_in_foreground(orders, options, note)
-    environment = dict(os.environ)  # before Ray changes it
 
-    def supervise() -> None:
-        if cluster.address is None and not supervised:
-            try:
-                supervise_in_background(orders, environment)
-            except OSError as error:
-                note(f"nothing restarts the local Ray if it crashes: no supervisor can be started ({error.strerror})")
+@dataclass
+class _Start:
+    """One run of `up`, with its options. Raises click.UsageError and ConfigError for wrong ones."""
 
-    client_address, starts_ray, is_declined = "", False, False
-    if cluster.address is None:
-        _make_data_folder(folder)
-        starts_ray = find_local_ray(folder) is None
-        note(f"starting Ray in {folder}" if starts_ray else f"using the Ray of {folder}")
-        client_address = start_local_ray(
-            folder, client_port=client_port, timeout_s=timeout_s, report=note, meanwhile=_import_actors
-        ).client_address
-        note_start(folder)
-    try:
-        enter(folder, cluster.address)
-        if cluster.address is not None:
-            refuse_other_ray(
-                NamedFolder(folder, cluster.folder_source or "the data folder", cluster.address, namespace, True)
+    config_file: Path | None
+    timeout_s: float
+    client_port: int | None
+    foreground: bool
+    one_machine: bool
+    from_survivors: bool
+    yes: bool
+    supervised: Path | None
+    cluster: ClusterOptions
+
+    def __post_init__(self) -> None:
+        from ..supervisor import Orders
+
+        if self.foreground and self.cluster.address is not None:
+            raise click.UsageError("--foreground runs a local Ray: leave out --address, and unset RAY_ADDRESS")
+        self.cluster = cluster = self.cluster._replace(data_dir=self.supervised or self.cluster.data_dir)
+        self.config = config = None if self.config_file is None else cluster.load_config(self.config_file)
+        self.folder = cluster.data_dir or (Path(config.data_dir) if config is not None else default_data_dir())
+        if is_local_folder(self.folder):
+            raise ConfigError(
+                f"{self.folder} has the data of a local store: start the cluster in another folder, and move them "
+                "there with `timetier backup` and `timetier restore`"
             )
+        self.namespace = cluster.given_namespace or (NAMESPACE if config is None else config.namespace)
+        self.orders = Orders(str(self.folder.absolute()), self.namespace, self.timeout_s, self.client_port)
+        self.environment = dict(os.environ)  # before Ray changes it
+
+    def in_foreground(self) -> int:
+        """Be the supervisor, which starts the cluster by another `up`. Return the exit status."""
+        from ..supervisor import supervise_in_foreground
+
+        _make_data_folder(self.folder)
+        make_folder_durably(self.folder / "ray")
+        flags = {"--json": self.cluster.as_json, "--one-machine": self.one_machine}
+        flags |= {"--from-survivors": self.from_survivors, "--yes": self.yes}
+        options = [] if self.config_file is None else [f"--config={self.config_file}"]
+        options += [flag for flag, is_set in flags.items() if is_set]
+        return supervise_in_foreground(self.orders, options, note)
+
+    def in_background(self) -> int:
+        """Start Ray, the cluster and its supervisor. Return the exit status."""
+        from ..supervisor import RUNS_IN_PART
+
+        client_address, is_new_ray = self._start_ray() if self.cluster.address is None else ("", False)
+        try:
+            found, is_declined = self._start_nodes(), False
+        except (NotConfirmed, click.Abort) as error:  # the cluster serves: it gets its gateways and its supervisor
+            from ...actors.monitoring.status import cluster_status
+
+            note(f"timetier: {one_line(str(error)) or 'the former policies stay'}")
+            found, is_declined = cluster_status(self.namespace), True
+        except BaseException as error:
+            if self._recover(error, is_new_ray=is_new_ray):
+                return RUNS_IN_PART
+            raise
+        _create_gateways(found["namespace"])  # they start beside the dashboard
+        self._start_supervisor()
+        _remark_on_cold_tier(found["namespace"], is_given=self.config is not None)
+        address, login = _start_dashboard(found["namespace"])
+        found = _with_gateways(found, self.timeout_s)
+        self._show(found, address, login, client_address)
+        return 0 if found["state"] == "serving" and not is_declined else RUNS_IN_PART if self.supervised else 1
+
+    def _start_ray(self) -> tuple[str, bool]:
+        """Start the local Ray unless it runs. Return its address for clients, and whether it is new."""
+        _make_data_folder(self.folder)
+        is_new = find_local_ray(self.folder) is None
+        note(f"starting Ray in {self.folder}" if is_new else f"using the Ray of {self.folder}")
+        started = start_local_ray(
+            self.folder, client_port=self.client_port, timeout_s=self.timeout_s, report=note, meanwhile=_import_actors
+        )
+        note_start(self.folder)
+        return started.client_address, is_new
+
+    def _start_nodes(self) -> ClusterStatus:
+        cluster = self.cluster
+        enter(self.folder, cluster.address)
+        if cluster.address is not None:
+            source = cluster.folder_source or "the data folder"
+            refuse_other_ray(NamedFolder(self.folder, source, cluster.address, self.namespace, True))
         from ...actors.control.launch import start_cluster
 
         with progress("starting nodes") as advance:
@@ -145,59 +178,53 @@ def up(
                 if what.startswith(("waiting", "note")):
                     note(what)
 
-            found = start_cluster(
-                config,
+            return start_cluster(
+                self.config,
                 namespace=cluster.given_namespace,
-                data_dir=folder,
-                timeout_s=timeout_s,
+                data_dir=self.folder,
+                timeout_s=self.timeout_s,
                 progress=report_start,
-                one_machine=one_machine,
-                from_survivors=from_survivors,
-                confirm=None if yes else partial(ask, as_json=cluster.as_json),
+                one_machine=self.one_machine,
+                from_survivors=self.from_survivors,
+                confirm=None if self.yes else partial(ask, as_json=cluster.as_json),
             )
-    except (NotConfirmed, click.Abort) as error:  # the cluster serves: it gets its gateways and its supervisor
-        from ...actors.monitoring.status import cluster_status
 
-        note(f"timetier: {one_line(str(error)) or 'the former policies stay'}")
-        found, is_declined = cluster_status(namespace), True
-    except BaseException as error:
-        has_ray = cluster.address is not None or find_local_ray(folder) is not None
-        if isinstance(error, Unavailable) and has_ray and _has_nodes(namespace):
-            _create_gateways(namespace)  # the other nodes may be enough to serve
-            supervise()  # one broken disk must not cost the other nodes their restarts
-            if supervised:
+    def _start_supervisor(self) -> None:
+        from ..supervisor import supervise_in_background
+
+        if self.cluster.address is None and not self.supervised:
+            try:
+                supervise_in_background(self.orders, self.environment)
+            except OSError as error:
+                note(f"nothing restarts the local Ray if it crashes: no supervisor can be started ({error.strerror})")
+
+    def _recover(self, error: BaseException, *, is_new_ray: bool) -> bool:
+        """Keep or stop what runs after a failed start. Return whether a calling supervisor goes on with it."""
+        from ...cluster.identity.folder_identity import Refused
+
+        has_ray = self.cluster.address is not None or find_local_ray(self.folder) is not None
+        if isinstance(error, Unavailable) and has_ray and _has_nodes(self.namespace):
+            _create_gateways(self.namespace)  # the other nodes may be enough to serve
+            self._start_supervisor()  # one broken disk must not cost the other nodes their restarts
+            if self.supervised:
                 note(f"timetier: {one_line(error.message)}")
-                _start_dashboard(namespace)
-                return RUNS_IN_PART
-        if isinstance(error, Refused) and starts_ray and has_ray and find_supervisor(folder) is None:
+                _start_dashboard(self.namespace)
+                return True
+        if isinstance(error, Refused) and is_new_ray and has_ray and find_supervisor(self.folder) is None:
             # Ray would pass this environment, with a wrong key perhaps, to the actors of every later `up`.
-            _stop_own_ray(folder)
-        elif not supervised and not isinstance(error, ConfigError | InvalidRequest):  # with their own advice
+            _stop_own_ray(self.folder)
+        elif not self.supervised and not isinstance(error, ConfigError | InvalidRequest):  # with their own advice
             note("actors that have started keep running: `timetier up` starts the rest, `timetier down` stops them")
-        raise
-    _create_gateways(found["namespace"])  # they start beside the dashboard
-    supervise()
-    _remark_on_cold_tier(found["namespace"], is_given=config is not None)
-    address, login = _start_dashboard(found["namespace"])
-    found = _with_gateways(found, timeout_s)
-    lines = [*headline_and_alarms(found), "", f"data:       {folder}"]
-    lines += [f"gateway:    {one['url']}" for one in found["gateways"] if one["state"] == "serving"]
-    lines += [f"dashboard:  {login}"] if login else []
-    lines += [f"Ray:        {client_address}"] if client_address else []
-    lines += ["more:       `timetier status`, `timetier --help`"]
-    text = "\n".join(lines)
-    show(
-        {
-            **found,
-            "data_dir": str(folder),
-            "dashboard": address,
-            "dashboard_login": login,
-            "ray_client": client_address,
-        },
-        text,
-        as_json=cluster.as_json,
-    )
-    return 0 if found["state"] == "serving" and not is_declined else RUNS_IN_PART if supervised else 1
+        return False
+
+    def _show(self, found: ClusterStatus, dashboard: str, login: str, client_address: str) -> None:
+        lines = [*headline_and_alarms(found), "", f"data:       {self.folder}"]
+        lines += [f"gateway:    {one['url']}" for one in found["gateways"] if one["state"] == "serving"]
+        lines += [f"dashboard:  {login}"] if login else []
+        lines += [f"Ray:        {client_address}"] if client_address else []
+        lines += ["more:       `timetier status`, `timetier --help`"]
+        result = {**found, "data_dir": str(self.folder), "dashboard": dashboard, "dashboard_login": login}
+        show({**result, "ray_client": client_address}, "\n".join(lines), as_json=self.cluster.as_json)
 
 
 @signals_deferred()  # an interrupted import may raise any error, or none
