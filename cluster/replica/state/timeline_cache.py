@@ -7,7 +7,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence, Set
 
 from ...errors import InvalidRequest
-from ...keys import has_right_bucket, have_right_buckets, is_system
+from ...keys import bucket_of, has_right_bucket, have_right_buckets, is_system
 from ...messages import NO_LIFE, Ballot
 from . import loops
 from .held_messages import HeldMessages
@@ -128,6 +128,14 @@ class TimelineCache:
     def read_only(self, key: bytes) -> Timeline:
         """Return a timeline to read from in this step only: if it is not in memory, it is read but not cached."""
         return self.served.get(key) or self._guests.get(key) or self._load(key, is_kept=False)
+
+    def last_wipe(self, key: bytes) -> int:
+        """Return `wiped` of a timeline; 0 if this replica does not serve it, or it goes into quarantine."""
+        try:
+            return self.read_only(key).wiped if bucket_of(key) in self._core.owned else 0
+        except Exception as error:
+            self._isolation.isolate(key, error)
+            return 0
 
     def even_in_quarantine(self, key: bytes) -> Timeline:
         """Do the same as `read_only`. A timeline in quarantine is read as the next start would find it."""

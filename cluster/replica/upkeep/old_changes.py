@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterator
 
-from ...keys import bucket_of
 from ...messages import CLOCK_TOLERANCE_US
 from ..state.core import Core
 from ..state.engine import NAME, VALUE
@@ -84,11 +83,6 @@ class OldChanges:
 
     def _erased_at(self, timeline: bytes) -> int:
         """Return the version of a timeline's last erasure. After a restore, a record may name that of another write."""
-        core = self._core
-        try:
-            wiped = core.timelines.read_only(timeline).wiped if bucket_of(timeline) in core.owned else 0
-        except Exception as error:
-            core.isolation.isolate(timeline, error)
-            return 0
-        erased = core.kept.erased_at(timeline) if wiped else 0
+        wiped = self._core.timelines.last_wipe(timeline)
+        erased = self._core.kept.erased_at(timeline) if wiped else 0
         return erased if erased <= wiped + 1 else 0

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ...keys import bucket_of
 from ..state.core import Core
 from ..state.engine import NAME, VALUE
 from ..state.log_archive import Segment, decode_segment, encode_segment
@@ -45,7 +44,7 @@ class OldSegments:
             name, segment, at = row[NAME], decode_segment(row[VALUE]), row[NAME] + b"\x00"
             if name[1:-VERSION_BYTES] != timeline:  # only once, so that further deletions can't keep it from ending
                 timeline = name[1:-VERSION_BYTES]
-                wiped = self._wiped(timeline) if is_purge else 0
+                wiped = core.timelines.last_wipe(timeline) if is_purge else 0
             if core.archive.is_old(segment.records[-1]):
                 core.engine.delete(name)
             elif segment.first <= wiped:
@@ -53,13 +52,6 @@ class OldSegments:
             else:
                 at = prefix_end(ARCHIVE + timeline)
             yield True
-
-    def _wiped(self, timeline: bytes) -> int:
-        try:
-            return self._core.timelines.read_only(timeline).wiped if bucket_of(timeline) in self._core.owned else 0
-        except Exception as error:
-            self._core.isolation.isolate(timeline, error)
-            return 0
 
     def _remove_keys(self, name: bytes, segment: Segment, wiped: int) -> None:
         if records := [record for record in segment.records[: wiped + 1 - segment.first] if record.keys]:
