@@ -12,7 +12,8 @@ from ..cluster.keys import split_item_key
 from ..cluster.messages import DELETE, Dump, Dumped
 from ..cluster.placement.topology import Topology
 from ..cluster.replica.state.rows import ROW_HEAD_BYTES, VERSION_BYTES, row_head_of, version_of
-from ..cluster.scripting.effects import Call, Script, reason_of
+from ..cluster.scripting.effects import Script
+from ..cluster.scripting.replicas import Patience, Query
 
 SHOWN_BYTES = 200
 _PIECE_BYTES = 256 << 10
@@ -78,9 +79,7 @@ class _RowReader:
 
     def fill(self) -> Script[None]:
         while not self.rows and (query := self._query) is not None:
-            (answer,) = yield [Call(self._node, query, _CALL_S)]
-            if not isinstance(answer, Dumped):
-                raise Unavailable(f"{self._node}: {reason_of(answer)}")
+            answer = yield from Query(query, Dumped, Patience(_CALL_S)).ask(self._node)
             state = answer.states[0] if answer.states and answer.whole else None
             if state is None or (state.timeline, state.version) != (query.cursor, query.at):
                 raise Unavailable("the timeline has changed too much since it was compared: verify again")

@@ -12,11 +12,11 @@ from dataclasses import dataclass, field
 from ..messages import AskSpace, SpaceUsed
 from ..node_names import in_tiers
 from ..placement.topology import Topology
-from ..scripting.effects import Call, Script, reason_of
+from ..scripting.effects import Script
+from ..scripting.replicas import Patience, Query
 from ..scripting.view import View
 
-_CALL_TIMEOUT_S = 20.0
-_QUIET_S = 1.0
+_PATIENCE = Patience(20.0, quiet_s=1.0)
 _PARTS = {"items": "items", "log": "log", "timelines": "timelines", "to_free": "to be freed", "rest": "rest"}
 
 
@@ -64,15 +64,10 @@ def cold_groups(topology: Topology, *, in_object_store: bool) -> list[list[str]]
 
 def ask_space(view: View, silent: dict[str, str] | None = None) -> Script[dict[str, SpaceUsed]]:
     """Return the answers of all storage and cold nodes. `silent` gets the others, each with the reason."""
-    topology = view.routing.topology
-    nodes = in_tiers(topology.node_names(), "storage", "cold")
-    answers = yield [Call(node, AskSpace(), _CALL_TIMEOUT_S, _QUIET_S) for node in nodes]
-    found = {}
-    for node, answer in zip(nodes, answers, strict=True):
-        if isinstance(answer, SpaceUsed):
-            found[node] = answer
-        elif silent is not None:
-            silent[node] = reason_of(answer)
+    nodes = in_tiers(view.routing.topology.node_names(), "storage", "cold")
+    found, reasons = yield from Query(AskSpace(), SpaceUsed, _PATIENCE).ask_all(nodes)
+    if silent is not None:
+        silent |= reasons
     return found
 
 

@@ -36,8 +36,8 @@ from ..messages import (
 )
 from ..object_stores.store import STORE_REASON, group_folder
 from ..scripting.bucket_ownership import despite_moves
-from ..scripting.effects import Call, CallFailed, Script, reason_of
-from ..scripting.replicas import NotServed, Patience, Query, ask_any
+from ..scripting.effects import CallFailed, Script, reason_of
+from ..scripting.replicas import NotServed, Patience, Query, ask_any, call_each
 from ..scripting.view import View
 from ..scripting.votes import PROVEN, Verdict, Votes
 from ..support.majority import is_majority
@@ -67,9 +67,8 @@ from .explanation import (
 MAX_FILES = 64  # files that cold nodes are asked about, newest windows first
 MAX_ITEM_BLOCKS = 16  # blocks that are read for the items of one instant
 MAX_ANSWERS = 500  # responses about the rows of one timeline; they cover 10 million rows
-_CALL_TIMEOUT_S = 10.0
-_LOOK_S = 3.0  # for one byte of an object: with a store that hangs, the dashboard must still show the rest
-_QUIET_S = 1.0  # a node that does not answer a ping is given up after twice as long
+_PATIENCE = Patience(10.0, quiet_s=1.0)  # a node that does not answer a ping is given up after twice as long
+_LOOK = Patience(3.0, quiet_s=1.0)  # for one byte of an object: if a store hangs, the dashboard must show the rest
 _ATTEMPTS = 8  # while the timeline moves to another storage group, in all about two seconds
 _MISSING = "missing"  # `reason` of a cold node's Corrupt
 
@@ -96,12 +95,10 @@ class _ColdReads:
     silent: dict[str, Message | CallFailed] = field(default_factory=dict)  # node or store failed: not asked again
 
     def ask(
-        self, nodes: Sequence[str], message: Message, timeout_s: float = _CALL_TIMEOUT_S
+        self, nodes: Sequence[str], message: Message, patience: Patience = _PATIENCE
     ) -> Script[list[Message | CallFailed]]:
         """Return the responses of cold nodes to one request, in the order of `nodes`."""
-        asked = [node for node in nodes if node not in self.silent]
-        answers = yield [Call(node, message, timeout_s, _QUIET_S) for node in asked]
-        by_node: dict[str, Message | CallFailed] = dict(zip(asked, answers, strict=True))
+        by_node = yield from call_each([node for node in nodes if node not in self.silent], message, patience)
         self.silent |= {node: answer for node, answer in by_node.items() if _is_silence(answer)}
         return [by_node[node] if node in by_node else self.silent[node] for node in nodes]
 
@@ -111,9 +108,7 @@ class _ColdReads:
             return dict(zip(nodes, (yield from self.ask(nodes, message)), strict=True))
         failed: dict[str, Message | CallFailed] = {}
         for node in nodes:
-            (answer,) = yield from self.ask(
-                [node], message, _LOOK_S if isinstance(message, FileRead) else _CALL_TIMEOUT_S
-            )
+            (answer,) = yield from self.ask([node], message, _LOOK if isinstance(message, FileRead) else _PATIENCE)
             if not isinstance(answer, Failure | CallFailed) or getattr(answer, "kind", "") == Corrupt.__name__:
                 return {node: answer}
             if not failed or isinstance(answer, Failure):  # a node's reason says more than a time-out
@@ -252,17 +247,13 @@ def _ask_replicas(view: View, timeline: bytes, window: int, low: bytes, high: by
     """Ask all replicas of the group. Raises Unavailable if none responds."""
     group, order = view.routing.storage_group_of(bucket_of(timeline)), view.routing.storage_order(timeline)
     message = AskTimeline(timeline, window, ROWS if high else NO_ROWS, low, high)
-    answers = yield [Call(node, message, _CALL_TIMEOUT_S, _QUIET_S) for node in order]
-    facts: dict[str, TimelineFacts] = {}
-    reasons: dict[str, str] = {}
+    answers = yield from call_each(order, message, _PATIENCE)
+    facts = {node: answer for node, answer in answers.items() if isinstance(answer, TimelineFacts)}
+    reasons = {node: reason_of(answer) for node, answer in answers.items() if node not in facts}
     votes = Votes(len(order))
-    for node, answer in zip(order, answers, strict=True):
-        if isinstance(answer, TimelineFacts):
-            facts[node] = answer
-            votes.add(node, answer.chosen, answer.open if answer.open != NO_BALLOT else None)
-        else:
-            reasons[node] = reason_of(answer)
-    refusals = sum(isinstance(answer, Failure) for answer in answers)
+    for node, its in facts.items():
+        votes.add(node, its.chosen, its.open if its.open != NO_BALLOT else None)
+    refusals = sum(isinstance(answer, Failure) for answer in answers.values())
     if not facts or is_majority(refusals, len(order)):
         details = "; ".join(f"{node}: {reason}" for node, reason in reasons.items())
         kind = NotServed if refusals else Unavailable
@@ -282,9 +273,9 @@ def _counts(
     def count(view: View, node: str) -> Script[tuple[list[WindowFacts], list[LinkFacts], int, bool]]:
         windows: list[WindowFacts] = []
         pages: list[TimelineFacts] = []
-        low, patience = b"", Patience(_CALL_TIMEOUT_S, _QUIET_S)
+        low = b""
         for _ in range(MAX_ANSWERS):
-            answer = yield from Query(AskTimeline(timeline, window, COUNTS, low), TimelineFacts, patience)(view, node)
+            answer = yield from Query(AskTimeline(timeline, window, COUNTS, low), TimelineFacts, _PATIENCE)(view, node)
             pages.append(answer)
             _append(windows, answer.windows)
             if not answer.next:

@@ -23,14 +23,14 @@ from ..messages import (
     unpack_i64,
     unpack_u32,
 )
-from ..scripting.effects import Call, Script
+from ..scripting.effects import Script
+from ..scripting.replicas import Patience, Query, outcome_of
 from ..scripting.view import View
 from ..timelines.deleted_spans import is_deleted
 from .explanation import ErasureView
 
 MAX_BLOCKS = 32  # blocks that are read at most
-_CALL_TIMEOUT_S = 10.0
-_QUIET_S = 1.0
+_PATIENCE = Patience(10.0, quiet_s=1.0)
 
 ReadBlock = Callable[[LinkFacts, BlockFacts], Script[DecodedBlock | None]]
 
@@ -86,7 +86,7 @@ def _may_be_deleted(link: LinkFacts, block: BlockFacts, facts: TimelineFacts) ->
 def newer_rows(node: str, timeline: bytes) -> Script[dict[bytes, int] | None]:
     """Return the versions of a replica's rows that may hide rows of blocks, by item key; None without an answer."""
     query = AskOverlay(split_timeline(timeline)[1], pack_u32([bucket_of(timeline)]), timeline, 1)
-    (answer,) = yield [Call(node, query, _CALL_TIMEOUT_S, _QUIET_S)]
+    answer = yield from outcome_of(Query(query, Overlay, _PATIENCE).ask(node))
     if not isinstance(answer, Overlay) or not answer.parts:
         return None
     part = answer.parts[0]
@@ -102,8 +102,8 @@ def rounds_so_far(view: View, silent: Sequence[str]) -> Script[ErasureRounds]:
     timeline = run_timeline(view.routing.topology.buckets)
     query = Check([timeline], pack_i64([-1]), bytes((POINT,)), [RECORD_KEY], bytes(4))
     nodes = [node for node in view.routing.storage_order(timeline) if node not in silent]
-    answers = yield [Call(node, query, _CALL_TIMEOUT_S, _QUIET_S) for node in nodes]
-    records = [(unpack_i64(one.chosen), one.values[0]) for one in answers if isinstance(one, Checked) and one.values]
+    answers, _ = yield from Query(query, Checked, _PATIENCE).ask_all(nodes)
+    records = [(unpack_i64(one.chosen), one.values[0]) for one in answers.values() if one.values]
     try:
         return msgspec.json.decode(max(records)[1], type=_Record).erasure if records else ErasureRounds()
     except msgspec.MsgspecError:

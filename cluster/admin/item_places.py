@@ -14,7 +14,8 @@ import google_crc32c
 from ..blocks.block import DecodedBlock, decode_block
 from ..keys import item_key, split_item_key, timeline_key, timestamp_floor
 from ..messages import COUNTS, ROWS, AskTimeline, BlockBytes, BlockFacts, BlockRead, LinkFacts, TimelineFacts
-from ..scripting.effects import Call, Script
+from ..scripting.effects import Script
+from ..scripting.replicas import Patience
 from ..scripting.view import View
 from ..timelines.deleted_spans import is_deleted
 from ..timelines.packed_items import Item
@@ -22,8 +23,7 @@ from .explain_erasure import newer_rows
 from .explanation import AGREES, BOTH, COLD, STORAGE, UNKNOWN, Explanation
 
 MAX_BLOCKS = 16
-_CALL_TIMEOUT_S = 3.0  # with a store that hangs, the rest is still of use
-_QUIET_S = 1.0
+_PATIENCE = Patience(3.0, quiet_s=1.0)  # with a store that hangs, the rest is still of use
 
 
 @dataclass(slots=True)
@@ -50,10 +50,8 @@ def find_places(view: View, found: Explanation, items: Sequence[Item]) -> Script
     timeline = timeline_key(found.table.encode(), found.owner, view.routing.topology.buckets)
     keys = [item_key(item.timestamp, item.id) for item in items]
     queries = [AskTimeline(timeline, found.window, ROWS, key, key + b"\xff") for key in keys]
-    whole, *answers = yield [
-        Call(node, query, _CALL_TIMEOUT_S, _QUIET_S)
-        for query in (AskTimeline(timeline, found.window, COUNTS), *queries)
-    ]
+    counts = AskTimeline(timeline, found.window, COUNTS)
+    whole, *answers = yield [_PATIENCE.call(view, node, query) for query in (counts, *queries)]
     in_blocks: set[tuple[bytes, int]] = set()
     if (
         isinstance(whole, TimelineFacts)
@@ -105,7 +103,7 @@ def _read_blocks(view: View, bucket: int, links: Sequence[LinkFacts]) -> Script[
     ]
     while wanted:
         answers = yield [
-            Call(nodes[0], BlockRead(block.file, block.offset, block.length, block.crc), _CALL_TIMEOUT_S, _QUIET_S)
+            _PATIENCE.call(view, nodes[0], BlockRead(block.file, block.offset, block.length, block.crc))
             for _, block, nodes in wanted
         ]
         asked, wanted = wanted, []

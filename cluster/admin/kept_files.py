@@ -8,20 +8,18 @@ from collections.abc import Mapping, Sequence
 from ..messages import Status, StatusRequest
 from ..node_names import in_tiers
 from ..placement.topology import Topology
-from ..scripting.effects import Call, Script
+from ..scripting.effects import Script
+from ..scripting.replicas import Patience, Query
 
-CALL_S = 5.0
+_PATIENCE = Patience(5.0)
 
 
 def find_kept_files(topology: Topology) -> Script[dict[str, list[str]]]:
     """Return the paths by node, of the nodes that respond and have any."""
     nodes = in_tiers(topology.node_names(), "storage")
-    answers = yield [Call(node, StatusRequest(), CALL_S) for node in nodes]
-    found = {}
-    for node, answer in zip(nodes, answers, strict=True):
-        if isinstance(answer, Status) and (paths := json.loads(answer.body).get("space", {}).get("kept_files")):
-            found[node] = paths
-    return found
+    answers, _ = yield from Query(StatusRequest(), Status, _PATIENCE).ask_all(nodes)
+    spaces = {node: json.loads(answer.body).get("space", {}) for node, answer in answers.items()}
+    return {node: space["kept_files"] for node, space in spaces.items() if space.get("kept_files")}
 
 
 def describe_kept(kept: Mapping[str, Sequence[str]]) -> list[str]:

@@ -9,7 +9,8 @@ from __future__ import annotations
 from ..keys import main_table, owner_text, split_timeline
 from ..messages import AskLosses, LossList
 from ..placement.topology import Topology
-from ..scripting.effects import Call, Script, Sleep
+from ..scripting.effects import Script, Sleep
+from ..scripting.replicas import Patience, Query
 from ..support.majority import is_majority
 
 CALL_S = 2.0
@@ -37,8 +38,8 @@ def _stuck_replicas(topology: Topology, known: dict[str, LossList]) -> Script[di
     """
     replicas = topology.storage_replicas
     nodes = [topology.storage_node(group, at) for group in range(topology.storage_groups) for at in range(replicas)]
-    answers = yield [Call(node, AskLosses(), CALL_S) for node in nodes]
-    known |= {node: left for node, left in zip(nodes, answers, strict=True) if isinstance(left, LossList)}
+    answers, _ = yield from Query(AskLosses(), LossList, Patience(CALL_S)).ask_all(nodes)
+    known |= answers
     for first in range(0, len(nodes), replicas):
         of_group = nodes[first : first + replicas]
         stuck = {node: known[node] for node in of_group if node in known and _is_stuck(known[node])}

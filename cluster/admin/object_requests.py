@@ -8,13 +8,13 @@ from dataclasses import dataclass, field
 from ..config.model import PricesConfig
 from ..messages import Status, StatusRequest
 from ..placement.topology import Topology
-from ..scripting.effects import Call, Script, reason_of
+from ..scripting.effects import Script
+from ..scripting.replicas import Patience, Query
 from ..support import formatting
 from .disk_use import cold_groups
 
 MONTH_S = 30 * 86_400
-_CALL_TIMEOUT_S = 20.0
-_QUIET_S = 1.0
+_PATIENCE = Patience(20.0, quiet_s=1.0)
 _NAMES = {
     "get": "GET",
     "put": "PUT",
@@ -44,11 +44,11 @@ def ask_requests(topology: Topology, silent: dict[str, str]) -> Script[Requests 
     if not nodes:
         return None
     found = Requests()
-    answers = yield [Call(node, StatusRequest(), _CALL_TIMEOUT_S, _QUIET_S) for node in nodes]
-    for node, answer in zip(nodes, answers, strict=True):
-        store = json.loads(answer.body).get("object_store") if isinstance(answer, Status) else None
+    answers, reasons = yield from Query(StatusRequest(), Status, _PATIENCE).ask_all(nodes)
+    for node in nodes:
+        store = json.loads(answers[node].body).get("object_store") if node in answers else None
         if store is None:
-            silent.setdefault(node, "it does not serve" if isinstance(answer, Status) else reason_of(answer))
+            silent.setdefault(node, reasons.get(node, "it does not serve"))
             continue
         found.counted_s[node] = store["counted_s"]
         figures = store | store["requests"]

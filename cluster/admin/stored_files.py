@@ -16,14 +16,13 @@ from ..errors import Corrupt, TimeTierError, Unavailable
 from ..keys import main_table
 from ..messages import DamageNews, Failure, FileList, FilePiece, FileRead, Files, KnownDamage, Message, unpack_i64
 from ..object_stores.store import file_key
-from ..scripting.effects import Call, Script, reason_of
-from ..scripting.replicas import ask_any
+from ..scripting.effects import Script, reason_of
+from ..scripting.replicas import Patience, Query, ask_any
 from ..scripting.view import View
 
 MAX_SUSPECTS = 1_000  # each costs a request
 _BUCKETS_AT_ONCE = 256
-_CALL_TIMEOUT_S = 30.0
-_QUIET_S = 1.0
+_PATIENCE = Patience(30.0, quiet_s=1.0)
 
 ReadLinks = Callable[[Sequence[int]], Script[Mapping[int, Sequence[Link]]]]
 """Returns the links of buckets, without missing an acknowledged one."""
@@ -95,10 +94,8 @@ def known_damage(view: View) -> Script[dict[int, dict[str, str]]]:
 
 def tell_nodes(view: View, group: int, news: DamageNews) -> Script[dict[str, str]]:
     """Tell the nodes of a group that respond. Return the lost and damaged files, each with a node that knows."""
-    nodes = view.routing.topology.cold_nodes(group)
-    answers = yield [Call(node, news, _CALL_TIMEOUT_S, _QUIET_S) for node in nodes]
-    told = zip(nodes, answers, strict=True)
-    return {file: node for node, answer in told if isinstance(answer, KnownDamage) for file in answer.files}
+    answers, _ = yield from Query(news, KnownDamage, _PATIENCE).ask_all(view.routing.topology.cold_nodes(group))
+    return {file: node for node, answer in answers.items() for file in answer.files}
 
 
 def _linked(view: View, read_links: ReadLinks, table: bytes | None) -> Script[dict[int, dict[str, int]]]:
@@ -131,7 +128,7 @@ def _ask(view: View, group: int, message: Message) -> Script[Message]:
     """Return the first answer of a node that tells something about the files. Raises Unavailable."""
 
     def ask(view: View, node: str) -> Script[Message]:
-        (answer,) = yield [Call(node, message, _CALL_TIMEOUT_S, _QUIET_S)]
+        (answer,) = yield [_PATIENCE.call(view, node, message)]
         if isinstance(answer, Files | FilePiece) or (isinstance(answer, Failure) and answer.kind == Corrupt.__name__):
             return answer
         view.suspect(node)

@@ -34,7 +34,7 @@ from ..messages import (
     unpack_i64,
 )
 from ..scripting.bucket_ownership import despite_moves
-from ..scripting.effects import Call, Script, Sleep, reason_of
+from ..scripting.effects import Script, Sleep
 from ..scripting.replicas import Patience, Query, ask_any, replicas_of
 from ..scripting.stored_tables import stored_tables
 from ..scripting.view import View
@@ -52,10 +52,8 @@ MAX_SAMPLE = 8_192  # buckets, unless all are requested
 MAX_ROWS = 1_000_000  # of a table, after which a sample only completes its bucket, or its first two
 DEFAULT_ERROR = 0.05
 _INDEX_BYTES = 90  # of a block, in the footer of its file
-_CALL_TIMEOUT_S = 20.0
-_QUIET_S = 1.0  # a node that does not answer a ping is given up after twice as long
 _FREEING_POLL_S = 0.25
-_PATIENCE = Patience(_CALL_TIMEOUT_S, _QUIET_S, attempts=2, pause_s=0.5)
+_PATIENCE = Patience(20.0, quiet_s=1.0, attempts=2, pause_s=0.5)
 _FEW_PAGES = 500  # up to this number, all pages are examined
 
 M = TypeVar("M", bound=Message)
@@ -318,19 +316,13 @@ class _Surveyor:
     def _memory(self, tiers: TableTiers, edges: list[int]) -> Script[None]:
         """Measure what cache nodes hold of a table. A sample's figures are scaled to the memory of all its pages."""
         asked = self.order[: tiers.buckets_asked] if tiers.buckets_asked < tiers.buckets else []
-        nodes = self._cache_nodes()
-        table = tiers.table.encode()
-        answers = yield [
-            Call(node, AskCachedAges(table, pack_u32(asked), pack_i64(edges)), _CALL_TIMEOUT_S, _QUIET_S)
-            for node in nodes
-        ]
-        for node, first in zip(nodes, answers, strict=True):
-            answer = first
-            if isinstance(answer, CachedAges) and answer.looked_at < min(answer.pages, _FEW_PAGES):
-                (answer,) = yield [Call(node, AskCachedAges(table, b"", pack_i64(edges)), _CALL_TIMEOUT_S, _QUIET_S)]
-            if not isinstance(answer, CachedAges):
-                self.found.silent[node] = reason_of(answer)
-                continue
+        table, packed = tiers.table.encode(), pack_i64(edges)
+        sample = Query(AskCachedAges(table, pack_u32(asked), packed), CachedAges, _PATIENCE)
+        answers, reasons = yield from sample.ask_all(self._cache_nodes())
+        too_few = [node for node, answer in answers.items() if answer.looked_at < min(answer.pages, _FEW_PAGES)]
+        whole, failed = yield from Query(AskCachedAges(table, b"", packed), CachedAges, _PATIENCE).ask_all(too_few)
+        self.found.silent |= reasons | failed
+        for answer in [one for node, one in (answers | whole).items() if node not in failed]:
             items, nbytes = unpack_i64(answer.items), unpack_i64(answer.nbytes)
             factor = answer.pages_bytes / sum(nbytes) if sum(nbytes) else 1.0
             add_to(tiers.memory_items, [round(figure * factor) for figure in youngest_first(items)])
@@ -340,12 +332,10 @@ class _Surveyor:
         """Count the reads of the tables: through cache nodes, and directly from storage nodes."""
         groups = range(self.topology.storage_groups)
         nodes = self._cache_nodes() + [node for group in groups for node in self.view.routing.storage_nodes(group)]
-        answers = yield [Call(node, AskReads(), _CALL_TIMEOUT_S, _QUIET_S) for node in nodes]
+        answers, reasons = yield from Query(AskReads(), ReadAges, _PATIENCE).ask_all(nodes)
+        self.found.silent |= reasons
         tables = {tiers.table.encode(): tiers for tiers in self.found.tables}
-        for node, answer in zip(nodes, answers, strict=True):
-            if not isinstance(answer, ReadAges):
-                self.found.silent[node] = reason_of(answer)
-                continue
+        for answer in answers.values():
             self.found.reads_since_us = max(self.found.reads_since_us, self._now_us() - round(answer.counted_s * 1e6))
             hour, day = unpack_i64(answer.hour), unpack_i64(answer.day)
             for number, name in enumerate(answer.tables):

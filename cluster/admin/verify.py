@@ -47,6 +47,7 @@ from ..placement.topology import Topology
 from ..scripting.bucket_ownership import served_between
 from ..scripting.drive import drive
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
+from ..scripting.replicas import Patience, Query, outcome_of
 from ..scripting.shares import ProgressSum, Runner, Share, Site
 from ..scripting.view import View
 from ..support.backoff import Backoff
@@ -257,17 +258,16 @@ class _Comparison:
 
     def _update_served(self) -> Script[None]:
         """Ask the live replicas how far a rebalancing is, and update `served`."""
-        live = list(self.live)
-        timeout_s = min(_LIVES_S, self.settings.call_timeout_s)
-        answers = yield [Call(self._node(replica), AskLives(), timeout_s) for replica in live]
+        live = {self._node(replica): replica for replica in self.live}
+        patience = Patience(min(_LIVES_S, self.settings.call_timeout_s))
+        answers, _ = yield from Query(AskLives(), Lives, patience).ask_all(live)
         self.served = np.ones_like(self.left)
-        for replica, answer in zip(live, answers, strict=True):
-            if isinstance(answer, Lives):
-                last = answer.growth
-                if last is not None and (self.growth is None or last.version > self.growth.version):
-                    self.growth = last
-                    self.report.groups = max(self.report.groups, last.high)
-                self.served &= served_between(self.routing, self.group, self.first.setdefault(replica, last), last)
+        for node, answer in answers.items():
+            last = answer.growth
+            if last is not None and (self.growth is None or last.version > self.growth.version):
+                self.growth = last
+                self.report.groups = max(self.report.groups, last.high)
+            self.served &= served_between(self.routing, self.group, self.first.setdefault(live[node], last), last)
 
     def _compare_group(self, group: int) -> Script[None]:
         self.group = group
@@ -327,8 +327,7 @@ class _Comparison:
                 timeout_s *= 2  # the digest of a timeline takes as long as reading all of it
             reasons: dict[int, str] = {}
             for replica, answer in zip(waiting, answers, strict=True):
-                reason = self._unusable_reason(message, answer)
-                if reason:
+                if reason := self._unusable_reason(message, answer):
                     reasons[replica] = reason
                 else:
                     found[replica] = answer
@@ -500,10 +499,8 @@ class _Comparison:
                 orders.setdefault((outlier, difference.source), []).append(difference.timeline)
         for (outlier, source), names in orders.items():
             for chunk in _chunks(names, self.settings.by_name):
-                (answer,) = yield [
-                    Call(self._node(outlier), RepairTimelines(chunk, source), self.settings.call_timeout_s)
-                ]
-                if not isinstance(answer, Pong):
+                query = Query(RepairTimelines(chunk, source), Pong, Patience(self.settings.call_timeout_s))
+                if not isinstance((yield from outcome_of(query.ask(self._node(outlier)))), Pong):
                     return  # it failed: what is left shows in the comparison that follows
 
 
@@ -515,11 +512,8 @@ def bar_from_caches(
     `stale`: the nodes that have failed so far, with the reason; it gets those that fail now.
     """
     nodes = [node for node in in_tiers(topology.node_names(), "cache") if node not in stale]
-    if nodes:
-        answers = yield [Call(node, BarTimelines(timelines), timeout_s) for node in nodes]
-        for node, answer in zip(nodes, answers, strict=True):
-            if not isinstance(answer, Pong):
-                stale[node] = reason_of(answer)
+    _, reasons = yield from Query(BarTimelines(timelines), Pong, Patience(timeout_s)).ask_all(nodes)
+    stale |= reasons
 
 
 def _is_gone(past: Reports, before: Reports, target: int) -> bool:

@@ -16,12 +16,14 @@ from ..keys import main_table
 from ..messages import AskTables, Message, PauseTables, Tables, TablesPaused
 from ..scripting.bucket_ownership import groups_in_use
 from ..scripting.drive import drive
-from ..scripting.effects import Call, Script, Sleep, reason_of, side_by_side
+from ..scripting.effects import Script, Sleep, side_by_side
+from ..scripting.replicas import M, Patience, Query
 from ..scripting.view import View
 
 PAUSE_S = 120.0  # how long the tables refuse writes if this process dies
 _LEARN_S = 60.0
-_CALL_S, _QUIET_S, _POLL_S = 10.0, 1.0, 0.02
+_POLL_S = 0.02
+_PATIENCE = Patience(10.0, quiet_s=1.0)
 
 
 async def change_units(
@@ -44,7 +46,7 @@ async def change_units(
     pause, may_end = PauseTables(os.urandom(16), list(tables), PAUSE_S), True
     try:
         if not needs_all:
-            nodes = await drive(_answering(nodes, pause), carrier)
+            nodes = list(await drive(_answering(nodes, pause), carrier))
         written = await drive(_pause(nodes, pause), carrier)
         try:
             epoch = await commit(written)
@@ -59,26 +61,24 @@ async def change_units(
             await drive(_answering(nodes, PauseTables(pause.name, [], 0.0)), carrier)  # elsewhere it ends by itself
 
 
-def _answering(nodes: list[str], pause: PauseTables) -> Script[list[str]]:
-    answers = yield [_call(node, pause) for node in nodes]
-    return [node for node, answer in zip(nodes, answers, strict=True) if isinstance(answer, TablesPaused)]
+def _answering(nodes: list[str], pause: PauseTables) -> Script[dict[str, TablesPaused]]:
+    answers, _ = yield from Query(pause, TablesPaused, _PATIENCE).ask_all(nodes)
+    return answers
 
 
 def _pause(nodes: list[str], pause: PauseTables) -> Script[set[str]]:
     """Return the tables that have data on any node. What was queued is asked for first: it may become data."""
-    busy = {table for answer in (yield from _ask_all(nodes, pause)) for table in answer.busy}
+    busy = {table for answer in (yield from _ask_all(nodes, pause, TablesPaused)) for table in answer.busy}
     only = [] if "" in pause.tables else [table.encode() for table in pause.tables]
     found = yield from side_by_side([_tables_of(node, only) for node in nodes])
-    yield from _ask_all(nodes, pause)  # renewed, since that may have taken long
+    yield from _ask_all(nodes, pause, TablesPaused)  # renewed, since that may have taken long
     return busy.union(*found)
 
 
 def _tables_of(node: str, only: list[bytes]) -> Script[set[str]]:
     names, bucket = set[bytes](), 0
     while bucket >= 0:
-        (answer,) = yield [_call(node, AskTables(bucket, only))]
-        if not isinstance(answer, Tables):
-            raise _needed(node, answer)
+        (answer,) = yield from _ask_all([node], AskTables(bucket, only), Tables)
         names.update(answer.names, answer.emptied)
         bucket = answer.next_bucket
     return {main_table(name.decode()) for name in names}
@@ -87,9 +87,8 @@ def _tables_of(node: str, only: list[bytes]) -> Script[set[str]]:
 def _until_known(view: View, nodes: list[str], pause: PauseTables, epoch: int) -> Script[None]:
     deadline = view.now() + _LEARN_S
     while True:
-        answers = yield [_call(node, pause) for node in nodes]
-        pairs = zip(nodes, answers, strict=True)
-        behind = [node for node, one in pairs if not isinstance(one, TablesPaused) or one.epoch < epoch]
+        answers = yield from _answering(nodes, pause)
+        behind = [node for node in nodes if node not in answers or answers[node].epoch < epoch]
         if not behind:
             return
         if view.now() > deadline:
@@ -100,20 +99,13 @@ def _until_known(view: View, nodes: list[str], pause: PauseTables, epoch: int) -
         yield Sleep(_POLL_S)
 
 
-def _ask_all(nodes: list[str], pause: PauseTables) -> Script[list[TablesPaused]]:
-    answers = yield [_call(node, pause) for node in nodes]
-    for node, answer in zip(nodes, answers, strict=True):
-        if not isinstance(answer, TablesPaused):
-            raise _needed(node, answer)
-    return [answer for answer in answers if isinstance(answer, TablesPaused)]
-
-
-def _call(node: str, message: Message) -> Call:
-    return Call(node, message, _CALL_S, _QUIET_S, _QUIET_S)
-
-
-def _needed(node: str, answer: object) -> Unavailable:
-    return Unavailable(
-        f"the unit was not changed, since {node} could go on taking writes in the former one ({reason_of(answer)}): "
-        "try again when all storage nodes are up"
-    )
+def _ask_all(nodes: list[str], message: Message, want: type[M]) -> Script[list[M]]:
+    """Raises Unavailable unless all answer."""
+    answers, reasons = yield from Query(message, want, _PATIENCE).ask_all(nodes)
+    if reasons:
+        node, reason = next(iter(reasons.items()))
+        raise Unavailable(
+            f"the unit was not changed, since {node} could go on taking writes in the former one ({reason}): "
+            "try again when all storage nodes are up"
+        )
+    return list(answers.values())

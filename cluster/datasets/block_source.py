@@ -24,12 +24,13 @@ from ..blocks.block import checksum
 from ..carriers.base import Carrier
 from ..carriers.connection import host_id
 from ..cold_placement import ObjectPrefix
-from ..errors import Corrupt, Unavailable
+from ..errors import Corrupt, InvalidRequest, Unavailable
 from ..messages import AskFilePaths, BlockBytes, BlockRead, Failure, FilePaths, FilePiece, FileRead
 from ..object_stores.cloud import open_store
 from ..object_stores.store import STORE_REASON, file_key
 from ..scripting.drive import drive
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
+from ..scripting.replicas import Patience, Query, ask_any
 from ..scripting.view import View
 from ..support.backoff import pause_before_s
 from .direct_reads import DirectReads, OpenStore
@@ -130,14 +131,12 @@ class BlockSource:
     def _fetch_range(self, first: LiveBlock, length: int) -> Script[bytes]:
         """Have a cold node read a range that begins with this block. Return b"" if none can."""
         view = self._view
-        for node in view.suspicion.last(view.routing.cold_order(first.bucket, first.window_start, first.cold_group)):
-            (answer,) = yield [Call(node, FileRead(first.file, first.offset, length), _RANGE_TIMEOUT_S)]
-            if isinstance(answer, FilePiece):
-                view.trust(node)
-                return answer.data
-            if isinstance(answer, CallFailed):
-                view.suspect(node)
-        return b""
+        nodes = view.suspicion.last(view.routing.cold_order(first.bucket, first.window_start, first.cold_group))
+        query = Query(FileRead(first.file, first.offset, length), FilePiece, Patience(_RANGE_TIMEOUT_S))
+        try:
+            return (yield from ask_any(view, nodes, query)).data
+        except (Unavailable, InvalidRequest):
+            return b""
 
     # ------------------------------------------------------------ local copies
 

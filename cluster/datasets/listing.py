@@ -12,7 +12,8 @@ from typing import NamedTuple
 from ..errors import Unavailable
 from ..messages import AskFilePaths, FilePaths
 from ..object_stores.store import file_key
-from ..scripting.effects import Call, Script, reason_of
+from ..scripting.effects import Script
+from ..scripting.replicas import Patience, Query, outcome_of
 from ..scripting.view import View
 from .live_blocks import blocks_of
 from .overlays import OverlaySettings, read_overlays
@@ -71,15 +72,16 @@ def _places(
     hosts = {node: address.host for node, address in topology.addresses.items()}
     places: dict[str, tuple[str, str]] = {}
     reasons: list[str] = []
+    patience = Patience(settings.call_timeout_s)
     for node in view.suspicion.last(sorted(topology.cold_nodes(group), key=lambda node: hosts.get(node) != host)):
-        (answer,) = yield [Call(node, AskFilePaths(files), settings.call_timeout_s)]
+        answer = yield from outcome_of(Query(AskFilePaths(files), FilePaths, patience).ask(node))
         if isinstance(answer, FilePaths):
             places |= {file: (path, node) for file, path in zip(files, answer.paths, strict=True) if path}
             files = [file for file in files if file not in places]
             reasons.append(f"{node} does not have it")
         else:
             view.suspect(node)
-            reasons.append(reason_of(answer))
+            reasons.append(answer.message)
         if not files:
             return places
     raise Unavailable(f"no node of cold group {group} knows where {files[0]} is: {'; '.join(reasons)}")

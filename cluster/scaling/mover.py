@@ -26,17 +26,16 @@ from ..messages import ApplyRebalancing, Arrived, AskArrived, AskMoving, Message
 from ..node_names import group_of
 from ..placement.rebalancing import FIRST_BATCH, Rebalancing, groups_of_moves, largest_batch, moving_buckets
 from ..scripting.drive import drive
-from ..scripting.effects import Call, Script, Sleep, reason_of
+from ..scripting.effects import Script, Sleep, reason_of
+from ..scripting.replicas import Patience, call_each
 from ..scripting.view import View
 from ..support.majority import majority_of
 from .placement_log import read_rebalancing, write_rebalancing
 
 LONGEST_SEAL_S = 1.0
-CALL_S = 1.0  # all queries are answered at once, and may be repeated
-COUNT_S = 3.0  # for a slice of a bucket's timelines, which is background work
-QUIET_S = 0.1
-SILENCE_S = 0.3
-HASTY_S = 0.075  # replaces both at first: calls to a sealed batch are waiting, and a majority is enough
+_PATIENCE = Patience(1.0, quiet_s=0.1, silence_s=0.3)  # all queries are answered at once, and may be repeated
+_COUNTING = _PATIENCE._replace(timeout_s=3.0)  # for a slice of a bucket's timelines, which is background work
+HASTY_S = 0.075  # `quiet_s` and `silence_s` at first: calls to a sealed batch are waiting, and a majority is enough
 LONGEST_POLL_S = 0.2
 REPEAT_SEAL_S = 1.0  # while a batch stays sealed
 STALL_CHECK_S = 0.5  # between two reads of the log by `finish_steps`; a batch is normally sealed for a tenth of that
@@ -179,7 +178,7 @@ class Mover:
         routing, most = self._view.routing, self._settings.most_timelines
         query, timelines = AskMoving(rebalancing.version, False, pack_u32([0])), 0
         for node in routing.storage_nodes(routing.storage_group_of(0)):
-            while isinstance(answer := (yield [Call(node, query, COUNT_S, QUIET_S, SILENCE_S)])[0], MovingList):
+            while isinstance(answer := (yield [_COUNTING.call(self._view, node, query)])[0], MovingList):
                 timelines += len(answer.timelines)
                 self._most_buckets = max(1, min(self._most_buckets, most // max(1, timelines)))
                 self._buckets = min(self._buckets, self._most_buckets)
@@ -254,7 +253,7 @@ class Mover:
         its data, or have stopped since. Then the batch waits for a replica that has missed the announcement.
         """
         nodes = [node for group in self._urgent_groups(seal) or () for node in self._view.routing.storage_nodes(group)]
-        yield [Call(node, ApplyRebalancing(seal), CALL_S, QUIET_S, SILENCE_S) for node in nodes]
+        yield from call_each(nodes, ApplyRebalancing(seal), _PATIENCE)
 
     def _wait_for_all(self, rebalancing: Rebalancing) -> Script[bool]:
         """Wait until no replica lacks anything, since the old groups delete it after that.
@@ -264,12 +263,12 @@ class Mover:
         topology = self._view.routing.topology
         nodes = [topology.storage_node(g, r) for g in range(rebalancing.high) for r in range(topology.storage_replicas)]
         while nodes:
-            answers = yield [Call(node, AskArrived(), CALL_S, QUIET_S, SILENCE_S) for node in nodes]
-            states = [self._view.routing.topology.growth, *answers]
+            answers = yield from call_each(nodes, AskArrived(), _PATIENCE)
+            states = [self._view.routing.topology.growth, *answers.values()]
             if any(isinstance(one, Rebalancing | Arrived) and one.version > rebalancing.version for one in states):
                 return False
             late = []
-            for node, answer in zip(nodes, answers, strict=True):
+            for node, answer in answers.items():
                 if not isinstance(answer, Arrived):
                     late.append(node)
                     self.reason = f"{node}: {reason_of(answer)}"
@@ -301,7 +300,7 @@ class Mover:
         majority = majority_of(topology.storage_replicas)
         good: set[str] = set()
         enough_at: float | None = None
-        began_s, quiet_s, silence_s = self._view.now(), HASTY_S, HASTY_S
+        began_s, patience = self._view.now(), _PATIENCE._replace(quiet_s=HASTY_S, silence_s=HASTY_S)
         repeat_at, has_asked = began_s + REPEAT_SEAL_S, False
         while True:
             short = [group for group in groups if len(good.intersection(nodes[group])) < majority]
@@ -319,9 +318,8 @@ class Mover:
             asked = (
                 healthy if not short or all(_are_enough(nodes[g], good, healthy, majority) for g in short) else waiting
             )
-            answers = yield [Call(node, query, CALL_S, quiet_s, silence_s) for node in asked]
             has_asked = True
-            for node, answer in zip(asked, answers, strict=True):
+            for node, answer in (yield from call_each(asked, query, patience)).items():
                 if isinstance(answer, Arrived):
                     self._copied[node] = answer.copied_bytes
                 if is_good(answer):
@@ -329,7 +327,7 @@ class Mover:
                 elif not isinstance(answer, Arrived):
                     self.reason = f"{node}: {reason_of(answer)}"
                     self._view.suspicion.blame(node, answer)
-                    quiet_s, silence_s = QUIET_S, SILENCE_S
+                    patience = _PATIENCE
                     continue
                 self._view.trust(node)
             # Copying takes seconds, and each query costs a node as much as a read.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ..messages import AskClock, ClockReading
-from .effects import Call, Script, reason_of
+from .effects import Script
 from .replicas import Patience, Query, ask_any
 from .view import View
 
@@ -15,12 +15,9 @@ MAX_DOWNTIME_US = 26 * 3_600_000_000  # uptime says nothing about a stop; this i
 
 def read_clocks(view: View, nodes: Sequence[str], *, confirm: bool = False) -> Script[dict[str, ClockReading | str]]:
     """Return by node its reading, or why there is none. `confirm`: see `AskClock`."""
-    query, settings = AskClock(confirm), view.settings
-    answers = yield [Call(node, query, settings.timeout_s) for node in nodes]
-    return {
-        node: answer if isinstance(answer, ClockReading) else reason_of(answer)
-        for node, answer in zip(nodes, answers, strict=True)
-    }
+    query = Query(AskClock(confirm), ClockReading, Patience(view.settings.timeout_s))
+    readings, reasons = yield from query.ask_all(nodes)
+    return {node: readings[node] if node in readings else reasons[node] for node in nodes}
 
 
 def unconfirmed_time(view: View) -> Script[int | None]:
@@ -30,8 +27,8 @@ def unconfirmed_time(view: View) -> Script[int | None]:
     """
     groups = range(view.routing.topology.storage_groups)
     nodes = [node for group in groups for node in view.routing.storage_nodes(group)]
-    answers = yield [Call(node, AskClock(), view.attempt_timeout_s()) for node in nodes]
-    return min((one.expected_us for one in answers if isinstance(one, ClockReading) and one.jump_us > 0), default=None)
+    readings, _ = yield from Query(AskClock(), ClockReading, Patience(view.attempt_timeout_s())).ask_all(nodes)
+    return min((one.expected_us for one in readings.values() if one.jump_us > 0), default=None)
 
 
 def cluster_time(view: View, group: int = 0) -> Script[ClockReading]:

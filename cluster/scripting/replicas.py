@@ -17,7 +17,7 @@ process of a replaced replica. `by_group` in `bucket_ownership.py` finds the gro
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Generic, NamedTuple, TypeVar
@@ -103,15 +103,19 @@ class Query(Generic[M]):
             raise Unavailable(f"{node}: {reasons[node]}")
         return answers[node]
 
-    def ask_all(self, nodes: Collection[str]) -> Script[tuple[dict[str, M], dict[str, str]]]:
-        """Ask these nodes at once, without a `View`. Return by node the answers, and why the others have none."""
-        patience = self.patience
-        calls = [Call(node, self.message, patience.timeout_s, patience.quiet_s, patience.silence_s) for node in nodes]
-        responses = {call.node: one for call, one in zip(calls, (yield calls) if calls else (), strict=True)}
+    def ask_all(self, nodes: Iterable[str]) -> Script[tuple[dict[str, M], dict[str, str]]]:
+        """Ask these nodes together and once, without a `View`. Return by node the answers, and why others have none."""
+        responses = yield from call_each(nodes, self.message, self.patience)
         if any(isinstance(one, CallFailed) and one.alive for one in responses.values()):
             self.on_slow()
         answers = {n: one for n, one in responses.items() if isinstance(one, self.want) and self.is_well_formed(one)}
         return answers, {node: reason_of(one) for node, one in responses.items() if node not in answers}
+
+
+def call_each(nodes: Iterable[str], message: Message, patience: Patience) -> Script[dict[str, Message | CallFailed]]:
+    """Send a message to these nodes at once. Return the responses as they are, for callers that tell failures apart."""
+    calls = [Call(node, message, patience.timeout_s, patience.quiet_s, patience.silence_s) for node in nodes]
+    return {call.node: one for call, one in zip(calls, (yield calls) if calls else (), strict=True)}
 
 
 def replicas_of(view: View, group: int, turn: int | None = None) -> list[str]:

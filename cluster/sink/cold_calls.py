@@ -26,6 +26,7 @@ from ..messages import (
 )
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of, side_by_side
 from ..scripting.health.slow_nodes import FACTOR, MARGINS_S
+from ..scripting.replicas import Query, call_each
 from ..scripting.view import View
 from ..support.backoff import pause_before_s
 from .object_calls import ask_store, attempts_of, give_up, node_for, patient_call, tokens_for
@@ -118,8 +119,7 @@ def find_unfit_groups(run: SinkRun) -> Script[None]:
         if attempt:
             yield Sleep(pause_before_s(attempt, run.settings.back_off_s))
         nodes = [node for group in groups for node in run.cold_nodes(group)]
-        answers = yield [Call(node, AskDisks(), run.settings.call_timeout_s) for node in nodes]
-        by_node = dict(zip(nodes, answers, strict=True))
+        by_node = yield from call_each(nodes, AskDisks(), run.settings.patience)
         by_group = {group: {node: by_node[node] for node in run.cold_nodes(group)} for group in groups}
         run.unfit = {group: why for group, its in by_group.items() if (why := _why_unfit(its, bool(run.url_of(group))))}
         run.silent = {one for one in run.unfit if all(isinstance(its, CallFailed) for its in by_group[one].values())}
@@ -147,17 +147,19 @@ def choose_disk(nodes: Sequence[str], file: str, size: int, settings: SinkSettin
     that equal disks are loaded equally. One that is slow on a node is used only if no other has room. Raises
     Unavailable, which names each node and what is wrong with its disks.
     """
+    query = Query(AskDisks(), Disks, settings.patience, lambda one: len(one.free) == 8 * len(one.states))
     for attempt in range(settings.attempts):
         if attempt:
             yield Sleep(pause_before_s(attempt, settings.back_off_s))
-        answers = yield [Call(node, AskDisks(), settings.call_timeout_s) for node in nodes]
-        if not any(isinstance(answer, Disks) and DISK_LEAVES in answer.states for answer in answers):
+        answers, failed = yield from query.ask_all(nodes)
+        if not any(DISK_LEAVES in answer.states for answer in answers.values()):
             break  # else nodes that have just been added may not know yet that they get files
+    if failed:
+        node, reason = next(iter(failed.items()))
+        raise Unavailable(f"{node} does not report the state of its disks: {reason}")
     room: dict[int, int] = {}
     wrong: list[str] = []
-    for at, (node, answer) in enumerate(zip(nodes, answers, strict=True)):
-        if not isinstance(answer, Disks) or len(answer.free) != 8 * len(answer.states):
-            raise Unavailable(f"{node} does not report the state of its disks: {reason_of(answer)}")
+    for at, (node, answer) in enumerate(answers.items()):
         free = unpack_i64(answer.free)
         reasons = [*answer.reasons, *[""] * len(free)]
         serving = {disk: free[disk] for disk, state in enumerate(answer.states) if state == DISK_SERVES}
@@ -169,13 +171,13 @@ def choose_disk(nodes: Sequence[str], file: str, size: int, settings: SinkSettin
     if most < size:
         least = f"the most free space is {most >> 20} MiB" + (f"; {'; '.join(wrong)}" if wrong else "")
         raise Unavailable(f"no disk has {size >> 20} MiB free for {file} on all of {', '.join(nodes)} ({least})")
-    slow = _slow_disks(answers)
+    slow = _slow_disks(answers.values())
     room = {disk: free for disk, free in room.items() if free >= size and disk not in slow} or room
     fit = sorted(disk for disk, free in room.items() if free >= _NEAR_MOST_FREE * max(room.values()))
     return fit[xxhash.xxh3_64_intdigest(file.encode()) % len(fit)]
 
 
-def _slow_disks(answers: Sequence[Disks]) -> set[int]:
+def _slow_disks(answers: Iterable[Disks]) -> set[int]:
     """Return the ordinals whose disk is much slower on one node than on all others, which get the same writes."""
     slow = set()
     for disk, delays_us in enumerate(zip(*(unpack_i64(answer.delays_us) for answer in answers), strict=False)):
@@ -187,8 +189,8 @@ def _slow_disks(answers: Sequence[Disks]) -> set[int]:
 
 def are_leaving(nodes: Sequence[str], settings: SinkSettings) -> Script[bool]:
     """Return whether all these nodes know that their group is to be removed, and so accept no new file."""
-    answers = yield [Call(node, AskDisks(), settings.call_timeout_s) for node in nodes]
-    return all(isinstance(answer, Disks) and set(answer.states) == {DISK_LEAVES} for answer in answers)
+    answers, failed = yield from Query(AskDisks(), Disks, settings.patience).ask_all(nodes)
+    return not failed and all(set(answer.states) == {DISK_LEAVES} for answer in answers.values())
 
 
 def copy_to_node(

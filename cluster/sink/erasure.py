@@ -54,8 +54,9 @@ from ..keys import MIN_TIMESTAMP, is_parts_table, timestamp_floor
 from ..messages import DELETE, KEPT_CHANGES, Purge, Purged
 from ..node_names import group_of, in_tiers
 from ..placement.topology import TablePolicy
-from ..scripting.effects import Call, Script, Sleep, reason_of
+from ..scripting.effects import Script, Sleep
 from ..scripting.health.outages import storage_group_name
+from ..scripting.replicas import Query
 from ..support.backoff import Backoff
 from ..timelines.heads import MANIFEST_TIMESTAMP
 from .cold_calls import STORE_BLOCKS_AT_ONCE, fetch_blocks
@@ -491,15 +492,10 @@ def _purge_caches(run: SinkRun) -> Script[list[str]]:
     deadline = view.now() + settings.attempts * settings.call_timeout_s  # which outlasts the restart of one
     while True:
         nodes = [node for node in in_tiers(view.routing.topology.node_names(), "cache") if node not in done]
-        answers = yield [Call(node, message, settings.call_timeout_s) for node in nodes]
-        left = []
-        for node, answer in zip(nodes, answers, strict=True):
-            if not isinstance(answer, Purged):
-                left.append(f"{node} does not purge: {reason_of(answer)}")
-            elif answer.done:
-                done.add(node)
-            else:
-                left.append(f"{node} waits for {answer.waits_for}")
+        answers, reasons = yield from Query(message, Purged, settings.patience).ask_all(nodes)
+        done.update(node for node, answer in answers.items() if answer.done)
+        left = [f"{node} does not purge: {reason}" for node, reason in reasons.items()]
+        left += [f"{node} waits for {answer.waits_for}" for node, answer in answers.items() if not answer.done]
         if not left or view.now() >= deadline:
             return left
         yield Sleep(settings.back_off_s)
@@ -520,12 +516,12 @@ def _purge_storage(run: SinkRun) -> Script[list[str]]:
         if not waiting:
             return left
         message = Purge(ticket, run.spared_changes_s() if has_kept else 0.0)
-        answers = yield [Call(node, message, settings.call_timeout_s) for node in waiting]
+        answers, reasons = yield from Query(message, Purged, settings.patience).ask_all(waiting)
         unfinished, lacking = {}, {}
-        for node, answer in zip(waiting, answers, strict=True):
-            failures[node] = 0 if isinstance(answer, Purged) else failures[node] + 1
-            if not isinstance(answer, Purged):
-                unfinished[node] = f"{node} does not purge: {reason_of(answer)}"
+        for node in waiting:
+            failures[node] = failures[node] + 1 if node in reasons else 0
+            if (answer := answers.get(node)) is None:
+                unfinished[node] = f"{node} does not purge: {reasons[node]}"
             elif answer.done:
                 _note_kept(run, node, answer.kept_files)
             else:
@@ -534,7 +530,7 @@ def _purge_storage(run: SinkRun) -> Script[list[str]]:
                     lacking[node] = (
                         f"{node} lacks {ceil(answer.lacks_bytes / (1 << 20)):,} MiB of disk space: {_NO_ROOM}"
                     )
-        has_losses = any(isinstance(answer, Purged) and answer.has_losses for answer in answers)
+        has_losses = any(answer.has_losses for answer in answers.values())
         if has_losses and (loss := (yield from lasting_loss(view.routing.topology))):
             return [loss]
         waiting = unfinished

@@ -37,6 +37,7 @@ from ..messages import (
     unpack_u32,
 )
 from ..scripting.effects import Call, CallFailed, Script, reason_of
+from ..scripting.replicas import Patience, Query, call_each
 from ..transport.reads_and_writes import WriteRequest, write
 from .object_calls import ask_store, give_up, stop_if_fenced, tokens_for
 from .run import SinkRun
@@ -108,23 +109,19 @@ def announce(run: SinkRun, groups: Iterable[int], *, partial: bool = False) -> S
         if run.url_of(group) and not partial:
             accepted.add(group)
             continue
-        nodes = run.cold_nodes(group)
-        message = FileRemove([], run.epoch.number, partial)
-        answers = yield [Call(node, message, run.settings.call_timeout_s) for node in nodes]
-        refused = _refusals(nodes, answers)
-        if refused:
+        if refused := (yield from _refusals(run, group, FileRemove([], run.epoch.number, partial))):
             run.report.add_error(f"cold group {group} may still accept files of an earlier run ({'; '.join(refused)})")
         else:
             accepted.add(group)
     return accepted
 
 
-def _refusals(nodes: Sequence[str], answers: Sequence[object]) -> list[str]:
-    """Return which nodes rejected the request or failed, and why. Raises Fenced."""
+def _refusals(run: SinkRun, group: int, message: FileRemove, *, needs_all: bool = True) -> Script[list[str]]:
+    """Return which nodes of a group reject a request, or if it `needs_all` are silent, and why. Raises Fenced."""
     found = []
-    for node, answer in zip(nodes, answers, strict=True):
+    for node, answer in (yield from call_each(run.cold_nodes(group), message, run.settings.patience)).items():
         stop_if_fenced(node, answer)
-        if not isinstance(answer, Pong):
+        if not isinstance(answer, Pong) and (needs_all or not isinstance(answer, CallFailed)):
             found.append(f"{node}: {reason_of(answer)}")
     return found
 
@@ -173,40 +170,34 @@ def files_on_disks(run: SinkRun) -> Script[tuple[dict[str, int], list[str]]]:
     """
     files: dict[str, int] = {}
     unlisted: list[str] = []
-    timeout_s = run.settings.call_timeout_s
+    patience, message = run.settings.patience, FileRemove([], run.epoch.number, partial=True)
     for group in run.cold_groups:
-        nodes = run.cold_nodes(group)
-        answers = yield [Call(node, FileRemove([], run.epoch.number, partial=True), timeout_s) for node in nodes]
         if run.url_of(group):  # a node that is down has no file, and one that refuses may be making a PUT
-            up = {node: one for node, one in zip(nodes, answers, strict=True) if not isinstance(one, CallFailed)}
-            unlisted += _refusals(list(up), list(up.values()))
+            unlisted += yield from _refusals(run, group, message, needs_all=False)
             listed, is_complete = yield from list_files(run, group)
             files.update(dict.fromkeys(listed, group))
             unlisted += [] if is_complete else [give_up(run, group).message]
             continue
-        refused = _refusals(nodes, answers)
-        unlisted += refused
-        answers = yield [Call(node, AskDisks(), timeout_s) for node in nodes]
-        for node, answer in zip(nodes, answers, strict=True):
-            if not isinstance(answer, Disks):
-                unlisted += [] if refused else [f"{node}: {reason_of(answer)}"]
-                continue
+        refused = yield from _refusals(run, group, message)
+        answers, reasons = yield from Query(AskDisks(), Disks, patience).ask_all(run.cold_nodes(group))
+        unlisted += refused or [f"{node}: {reason}" for node, reason in reasons.items()]
+        for node, answer in answers.items():
             for disk in range(len(answer.states)):
                 try:
-                    files.update(dict.fromkeys((yield from _files_on(node, disk, timeout_s)), group))
+                    files.update(dict.fromkeys((yield from _files_on(node, disk, patience)), group))
                 except Unavailable as error:
                     unlisted.append(error.message)
     return files, unlisted
 
 
-def _files_on(node: str, disk: int, timeout_s: float) -> Script[list[str]]:
+def _files_on(node: str, disk: int, patience: Patience) -> Script[list[str]]:
     """Return the cold files on a disk. Raises Unavailable unless it serves."""
     names: list[str] = []
     while True:
         cursor = names[-1] if names else ""
-        (answer,) = yield [Call(node, DiskList(disk, cursor), timeout_s)]
-        if not isinstance(answer, Files):
-            raise Unavailable(f"{node} does not list disk {disk}: {reason_of(answer)}")
+        answers, reasons = yield from Query(DiskList(disk, cursor), Files, patience).ask_all([node])
+        if (answer := answers.get(node)) is None:
+            raise Unavailable(f"{node} does not list disk {disk}: {reasons[node]}")
         names += answer.names
         if not answer.more or not answer.names or names[-1] <= cursor:
             return [name for name in names if is_own(name)]
@@ -379,10 +370,6 @@ def remove_files(run: SinkRun, group: int, names: Collection[str]) -> Script[boo
     if run.url_of(group):
         message = FileRemove(sorted(names), run.epoch.number, tokens=(yield from tokens_for(run, group)))
         return bool(message.tokens) and isinstance((yield from ask_store(run, group, [message], Pong))[0], Pong)
-    nodes = run.cold_nodes(group)
-    message = FileRemove(sorted(names), run.epoch.number)
-    answers = yield [Call(node, message, run.settings.call_timeout_s) for node in nodes]
-    kept = _refusals(nodes, answers)
-    if kept:
+    if kept := (yield from _refusals(run, group, FileRemove(sorted(names), run.epoch.number))):
         run.report.add_error(f"garbage may be left in cold group {group} ({'; '.join(kept)})")
     return not kept

@@ -24,8 +24,9 @@ from ..placement.bucket_set import BucketSet
 from ..placement.topology import Topology
 from ..scripting.absent_groups import absent_storage_groups
 from ..scripting.drive import drive
-from ..scripting.effects import Call, Script
+from ..scripting.effects import Script
 from ..scripting.rate_limits import NO_LIMITS
+from ..scripting.replicas import Query
 from ..scripting.shares import ProgressSum, Runner, Share, Site
 from ..scripting.view import View
 from .chunk_migration import find_chunks, migrate_chunks
@@ -124,14 +125,9 @@ def _groups_with_shares(topology: Topology) -> list[int]:
 def _prepare(run: SinkRun, groups: Sequence[int], work: SinkWork) -> Script[_Order]:
     """Do what comes before the shares. Raises Fenced."""
     if run.url_of(groups[0]):  # all are under one prefix, and claims that overlap would fail
-        pings = [
-            (group, Call(node, Ping(), run.settings.call_timeout_s))
-            for group in groups
-            for node in run.cold_nodes(group)
-        ]
-        answers = yield [call for _, call in pings]
-        answering = (group for (group, _), answer in zip(pings, answers, strict=True) if isinstance(answer, Pong))
-        yield from tokens_for(run, next(answering, groups[0]))
+        nodes = {node: group for group in groups for node in run.cold_nodes(group)}
+        answering, _ = yield from Query(Ping(), Pong, run.settings.patience).ask_all(nodes)
+        yield from tokens_for(run, next((nodes[node] for node in answering), groups[0]))
     yield from run.timed("chunks", find_chunks(run, purge=work.purge, has_no_blocks=False))
     yield from run.timed("chunks", migrate_chunks(run, purge=work.purge))
     return _Order(

@@ -22,6 +22,7 @@ from ..blocks.block import checksum
 from ..errors import TimeTierError
 from ..messages import BlockBytes, BlockRead, Failure, FileRemove, Message, Pong
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
+from ..scripting.replicas import call_each
 from ..support.backoff import pause_before_s
 from .ownership import NotOwner, claim_prefix
 from .run import SinkRun, StoreFailed
@@ -36,13 +37,12 @@ _SLOWEST_BYTES_PER_S = 1 << 19  # of a file that is written and read back
 def greet_stores(run: SinkRun) -> Script[None]:
     """Announce the run's epoch to the nodes that respond, and claim the prefixes. Raises Fenced."""
     for group in run.object_groups:
-        nodes = run.cold_nodes(group)
-        answers = yield [Call(node, FileRemove([], run.epoch.number), run.settings.call_timeout_s) for node in nodes]
-        for node, answer in zip(nodes, answers, strict=True):
+        answers = yield from call_each(run.cold_nodes(group), FileRemove([], run.epoch.number), run.settings.patience)
+        for node, answer in answers.items():
             stop_if_fenced(node, answer)
             if isinstance(answer, CallFailed):
                 run.view.suspect(node)
-        run.stores.turn[group] = next((at for at, answer in enumerate(answers) if isinstance(answer, Pong)), 0)
+        run.stores.turn[group] = next((at for at, one in enumerate(answers.values()) if isinstance(one, Pong)), 0)
         yield from tokens_for(run, group)
 
 

@@ -25,7 +25,7 @@ from ..cold_placement import name_of
 from ..errors import ProtocolError, Rejected, TimeTierError, Unavailable
 from ..keys import item_key
 from ..messages import PUT, AskFolderStamp, AskMarkers, FolderStamp, Marker, Markers, Pong, PutMarker
-from ..scripting.effects import Call, Script, Sleep, reason_of
+from ..scripting.effects import Script, Sleep
 from ..scripting.replicas import Patience, Query, ask_any
 from ..scripting.view import View
 from ..support.backoff import pause_before_s
@@ -204,12 +204,12 @@ def _write_markers(view: View, settings: SinkSettings, node: str, claim: _Claim,
     topology = view.routing.topology
     marker = Marker(claim.tokens[0], topology.cluster_id, topology.namespace, claim.stamps)
     for number in (1, 2):
-        (answer,) = yield [Call(node, PutMarker(number, marker), settings.call_timeout_s)]
-        if isinstance(answer, Pong):
-            (answer,) = yield [Call(node, AskMarkers(), settings.call_timeout_s)]
-        if not isinstance(answer, Markers):
+        try:
+            yield from Query(PutMarker(number, marker), Pong, settings.patience).ask(node)
+            answer = yield from Query(AskMarkers(), Markers, settings.patience).ask(node)
+        except Unavailable as error:
             view.suspect(node)
-            return f"{node}: {reason_of(answer)}"
+            return error.message
         if number == 1:
             passes = adopt or all(found.token in claim.tokens for found in answer.found)
         else:
@@ -224,11 +224,12 @@ def _write_markers(view: View, settings: SinkSettings, node: str, claim: _Claim,
 
 def _read_stamps(view: View, settings: SinkSettings) -> Script[list[str]]:
     """Return the stamps by replica, "" for a node that is silent. Raises Unavailable without a majority."""
-    answers = yield [Call(node, AskFolderStamp(), settings.call_timeout_s) for node in view.routing.storage_nodes(0)]
-    stamps = [answer.text if isinstance(answer, FolderStamp) else "" for answer in answers]
-    if not is_majority(len(stamps) - stamps.count(""), len(stamps)):
-        raise Unavailable(f"storage group 0 does not identify its folders: {reason_of(answers[stamps.index('')])}")
-    return stamps
+    nodes = view.routing.storage_nodes(0)
+    query = Query(AskFolderStamp(), FolderStamp, settings.patience, lambda answer: bool(answer.text))
+    answers, reasons = yield from query.ask_all(nodes)
+    if not is_majority(len(answers), len(nodes)):
+        raise Unavailable(f"storage group 0 does not identify its folders: {next(iter(reasons.values()))}")
+    return [answers[node].text if node in answers else "" for node in nodes]
 
 
 def _matches(recorded: list[str], stamps: list[str]) -> int:

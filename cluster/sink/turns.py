@@ -17,7 +17,8 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from ..messages import AskSpace, SpaceUsed
-from ..scripting.effects import Call, Script
+from ..scripting.effects import Script
+from ..scripting.replicas import Query
 from .plan import CutOffs, wait_limit_of
 from .run import SinkRun, TableSink
 
@@ -112,6 +113,5 @@ def _filling_groups(run: SinkRun) -> Script[set[int]]:
     """Return the storage groups of which a replica reports that it is short of disk space."""
     routing = run.view.routing
     groups = {node: group for group in run.storage_groups for node in routing.storage_nodes(group)}
-    answers = yield [Call(node, AskSpace(), run.settings.call_timeout_s) for node in groups]
-    reports = zip(groups.values(), answers, strict=True)
-    return {group for group, answer in reports if isinstance(answer, SpaceUsed) and answer.is_scarce}
+    answers, _ = yield from Query(AskSpace(), SpaceUsed, run.settings.patience).ask_all(groups)
+    return {groups[node] for node, answer in answers.items() if answer.is_scarce}
