@@ -43,12 +43,11 @@ from ..sink.run_record import begin_anew, compare_all_next, read_record
 from ..sink.settings import SinkSettings
 from ..timelines.internal import Internal, kind_of
 from ..timelines.revocation_rows import INSTANT, RevocationRow
+from ..transport.records import Scan
 from ..transport.single_calls import read_version, write_one
-from ..transport.spans import TimelineSpan, scan
+from ..transport.spans import TimelineSpan
 from ..transport.write_requests import WriteRequest
 from .destinations import expect_any_backup
-
-_PAGE_ITEMS = 1_000
 
 
 class LostItem(NamedTuple):
@@ -178,8 +177,7 @@ def _check_claims(view: View, _timeline: bytes, mending: Mending) -> Script[None
 
 def _name_tokens(view: View, timeline: bytes, mending: Mending) -> Script[None]:
     """No other record tells which were revoked, and to remove them all would shut out every client."""
-    names: list[str] = []
-    yield from scan(view, TimelineSpan(timeline, b"", b""), _PAGE_ITEMS, lambda item: names.append(item.id.decode()))
+    names = [item.id.decode() for item in (yield from Scan(view, TimelineSpan(timeline, b"", b"")).all_items())]
     mending.advice.append("tokens may be missing: compare `timetier token list` with your own, and create those again")
     if names:
         mending.advice.append(

@@ -10,21 +10,20 @@ more have the cluster's `Role`.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from hashlib import blake2b
 from typing import Annotated, TypeVar
 
 import msgspec
 
 from ..catalog.erasure_records import folders_timeline
-from ..errors import VersionConflict
 from ..keys import item_key
 from ..messages import PUT
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..support.formatting import instant
 from ..timelines.erasures import ERASURE_IDS
-from ..transport.single_calls import read_stored, write_all, write_one
+from ..transport.records import update
+from ..transport.single_calls import read_item, write_all
 from ..transport.write_requests import WriteRequest
 from .erasure_files import Origin
 from .families import Role
@@ -123,20 +122,17 @@ def describe_loss(target: Target, cluster_id: str, last: LastBackup) -> str:
 
 
 def _read(view: View, key: bytes, kind: type[T]) -> Script[tuple[T, int]]:
-    found = yield from read_stored(view, [folders_timeline(view)], [key], view.settings.timeout_s)
-    (item,) = found.items
-    return kind() if item is None else msgspec.msgpack.decode(item.value, type=kind), found.versions[0]
+    item, version = yield from read_item(view, folders_timeline(view), key, view.settings.timeout_s)
+    return kind() if item is None else msgspec.msgpack.decode(item.value, type=kind), version
 
 
 def _change(view: View, key: bytes, kind: type[T], change: Callable[[T], T]) -> Script[None]:
-    while True:  # a round is lost only to another change
+    def attempt() -> Script[None]:
         old, version = yield from _read(view, key, kind)
-        if (value := msgspec.msgpack.encode(change(old))) == msgspec.msgpack.encode(old):
-            return
-        request = WriteRequest(folders_timeline(view), bytes((PUT,)), [key], [value], version)
-        with suppress(VersionConflict):
-            yield from write_one(view, request, view.settings.timeout_s)
-            return
+        if (value := msgspec.msgpack.encode(change(old))) != msgspec.msgpack.encode(old):
+            yield from write_all(view, [WriteRequest(folders_timeline(view), bytes((PUT,)), [key], [value], version)])
+
+    return update(view, attempt)
 
 
 def _digest_of(target: Target) -> bytes:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from hashlib import sha256
 
 from ..carriers.base import Carrier
@@ -20,11 +21,11 @@ from ..consumers.group_calls import Progress
 from ..consumers.groups import Group, announce_groups, list_groups
 from ..consumers.positions import POSITION, OtherGeneration
 from ..consumers.work_keys import RESTORED
-from ..errors import VersionConflict
 from ..scripting.drive import drive
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..timelines.erasures import digest_of
+from ..transport.records import update
 from ..transport.single_calls import put_items
 from .format import Manifest, SavedGroup, read_group_rows, saved_timelines
 from .target import Target
@@ -41,7 +42,7 @@ async def hold_groups(
     for saved in manifest.saved_groups.groups:
         group = Group(view, saved.table, saved.name)
         generation = saved.generation.partition(RESTORED)[0] + mark
-        if not await drive(_hold(group, saved, generation, replaces=True), carrier):
+        if not await drive(update(view, partial(_hold, group, saved, generation, replaces=True)), carrier):
             continue  # another run of this restore has released it
         # A survivor may lack changes that were done, and their versions will be used again.
         limits = await asyncio.to_thread(_versions, target, manifest, saved) if manifest.is_from_survivors else None
@@ -65,7 +66,7 @@ def release_groups(view: View, manifest: Manifest) -> Script[bool]:
     if manifest.saved_groups.groups:
         yield from announce_groups(view)
     for saved in manifest.saved_groups.groups:
-        was_held |= yield from _release(Group(view, saved.table, saved.name), mark)
+        was_held |= yield from update(view, partial(_release, Group(view, saved.table, saved.name), mark))
     return was_held
 
 
@@ -86,6 +87,7 @@ class TableGroups:
 
     def __init__(self, view: View, target: Target, manifest: Manifest, saved: Sequence[SavedGroup], into: str) -> None:
         self.held: dict[int, Group] = {}
+        self._view = view
         self._waiting = [(at, one, Group(view, into, one.name)) for at, one in enumerate(saved)]
         marks = [_mark(view, f"{manifest.restore_name}/{one.table}/{one.name}/{into}") for one in saved]
         self._generations = [mark.removeprefix(RESTORED) + mark for mark in marks]  # new versions need new keys
@@ -102,7 +104,7 @@ class TableGroups:
         """Create the groups, unless that is done."""
         while self._waiting:
             at, saved, group = self._waiting.pop()
-            if (yield from _hold(group, saved, self._generations[at], replaces=False)):
+            if (yield from update(self._view, partial(_hold, group, saved, self._generations[at], replaces=False))):
                 self.held[at] = group
 
     def save(self, done: Iterable[tuple[bytes, Sequence[int]]]) -> Script[None]:
@@ -116,7 +118,7 @@ class TableGroups:
     def release(self) -> Script[None]:
         """Let the groups work."""
         for at, group in self.held.items():
-            yield from _release(group, self._generations[at])
+            yield from update(self._view, partial(_release, group, self._generations[at]))
 
 
 def _mark(view: View, restore: str) -> str:
@@ -125,32 +127,28 @@ def _mark(view: View, restore: str) -> str:
 
 def _hold(group: Group, saved: SavedGroup, generation: str, *, replaces: bool) -> Script[bool]:
     """Return whether the group is held now. Unless it `replaces` any, it takes only the place of another held one."""
-    while True:
-        state = yield from group.read()
-        found = state.membership
-        if found is not None and found.is_ready and found.generation == generation:
-            return False
-        if found is not None and not replaces and (found.is_ready or RESTORED not in found.generation):
-            return False
-        if not state.is_listed:
-            yield from group.add_to_list()
-        fresh = group.new_membership("all")
-        fresh.generation, fresh.created_us = generation, saved.created_us
-        with suppress(VersionConflict):
-            if (yield from group.align_partitions(fresh, (yield from group.write(fresh, state.version)))):
-                return True
+    state = yield from group.read()
+    found = state.membership
+    if found is not None and found.is_ready and found.generation == generation:
+        return False
+    if found is not None and not replaces and (found.is_ready or RESTORED not in found.generation):
+        return False
+    if not state.is_listed:
+        yield from group.add_to_list()
+    fresh = group.new_membership("all")
+    fresh.generation, fresh.created_us = generation, saved.created_us
+    yield from group.align_partitions(fresh, (yield from group.write(fresh, state.version)))
+    return True
 
 
 def _release(group: Group, mark: str) -> Script[bool]:
-    while True:
-        state = yield from group.read()
-        if (found := state.membership) is None or found.is_ready or not found.generation.endswith(mark):
-            return False
-        found.is_ready = True
-        with suppress(VersionConflict):
-            yield from group.write(found, state.version)
-            yield from group.notify_workers()
-            return True
+    state = yield from group.read()
+    if (found := state.membership) is None or found.is_ready or not found.generation.endswith(mark):
+        return False
+    found.is_ready = True
+    yield from group.write(found, state.version)
+    yield from group.notify_workers()
+    return True
 
 
 def _versions(target: Target, manifest: Manifest, group: SavedGroup) -> dict[bytes, int]:

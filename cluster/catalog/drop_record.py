@@ -13,7 +13,7 @@ that have none.
 
 from __future__ import annotations
 
-from contextlib import suppress
+from functools import partial
 
 import msgspec
 
@@ -27,7 +27,8 @@ from ..timelines.internal import Internal
 from ..timelines.packed_items import Item
 from ..transport.keyed_writes import IdempotencyKey
 from ..transport.reads_and_writes import WriteRequest, write
-from ..transport.single_calls import read_stored, write_one
+from ..transport.records import update
+from ..transport.single_calls import read_item, write_one
 from ..transport.spans import TimelineSpan, read_span
 
 _CHECKED_ITEMS = 8  # by each drop, which adds one
@@ -79,33 +80,34 @@ class DropRecord:
 
     def announce(self, timelines: list[bytes]) -> Script[None]:
         """Note that wipes follow, after their guards are chosen and earlier ones are over. Raises AlreadyAnswered."""
-        while True:
+
+        def attempt() -> Script[None]:
             request = yield from self._replacement(_GuardedWipes(self._attempt, timelines))
-            with suppress(VersionConflict):
-                yield from write_one(self._view, request, self._timeout_s)
-                return
+            yield from write_one(self._view, request, self._timeout_s)
+
+        return update(self._view, attempt)
 
     def finish(self, answer: DropAnswer) -> Script[DropAnswer]:
         """Record an answer, and return the one that holds: that of another attempt, if it was first."""
-        while True:
-            try:
-                request = yield from self._replacement(answer)
-            except AlreadyAnswered as first:
-                return first.answer
-            outdated = yield from self._outdated_keys()
-            request.request_id = self._id
-            request.kinds += bytes((DELETE,)) * len(outdated)
-            request.keys += outdated
-            request.values += [b""] * len(outdated)
-            with suppress(VersionConflict):
-                yield from write_one(self._view, request, self._timeout_s)
-                stored, _ = yield from self._stored()
-                return stored if isinstance(stored, DropAnswer) else answer
+        try:
+            yield from update(self._view, partial(self._write_answer, answer))
+        except AlreadyAnswered as first:
+            return first.answer
+        stored, _ = yield from self._stored()
+        return stored if isinstance(stored, DropAnswer) else answer
+
+    def _write_answer(self, answer: DropAnswer) -> Script[None]:
+        request = yield from self._replacement(answer)
+        outdated = yield from self._outdated_keys()
+        request.request_id = self._id
+        request.kinds += bytes((DELETE,)) * len(outdated)
+        request.keys += outdated
+        request.values += [b""] * len(outdated)
+        yield from write_one(self._view, request, self._timeout_s)
 
     def _stored(self) -> Script[tuple[DropAnswer | _GuardedWipes | None, int]]:
-        found = yield from read_stored(self._view, [self._timeline], [self._key], self._timeout_s)
-        (item,) = found.items
-        return None if item is None else _decode(item.value), found.versions[0]
+        item, version = yield from read_item(self._view, self._timeline, self._key, self._timeout_s)
+        return None if item is None else _decode(item.value), version
 
     def _read(self) -> Script[tuple[DropAnswer | _GuardedWipes | None, int]]:
         stored, version = yield from self._stored()

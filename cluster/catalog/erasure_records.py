@@ -14,28 +14,28 @@ The Router takes them out of the storage tier too (`router/erasure_keeper.py`).
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from functools import partial
 
 import msgspec
 
-from ..errors import TimeTierError, VersionConflict
+from ..errors import TimeTierError
 from ..keys import bucket_of, item_key, timeline_key
 from ..messages import PUT
 from ..scripting.bucket_ownership import shared_timeout_s
-from ..scripting.effects import Script, Sleep
+from ..scripting.effects import Script
 from ..scripting.view import View
 from ..timelines.erasures import ErasedOwner, Records, decode_record, erasures_in, record_key, rows_of_ids
 from ..timelines.internal import Internal
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import read_items
-from ..transport.single_calls import put_items, read_stored, read_stored_pages, read_version, write_one
+from ..transport.records import Scan, update
+from ..transport.single_calls import put_items, read_item, read_stored, read_version, write_one
 from ..transport.spans import TimelineSpan, read_span
 from ..transport.write_requests import WriteRequest
 
 OUTSIDE_S = 5.0  # for which an erasure waits until its records are outside the storage tier
 THE_ROUTER = "the Router"  # among the places that lack them
 
-_PAGE_ITEMS = 1_000
 HAS_ALL_KEY = item_key(1)
 _MANY_OWNERS = 100
 
@@ -72,33 +72,29 @@ def record_erasure(view: View, table: str, owner: bytes, erased: ErasedOwner) ->
     owners_timeline = timeline_key(table.encode(), owner, view.routing.topology.buckets)
     # In this order, so that `copy_records` can't replace the copy by an earlier record.
     for timeline in (erased_timeline(view), _copies_of(view, table, owner)):
-        erased = yield from _keep_later(view, timeline, record_key(table, owner), erased, owners_timeline)
+        attempt = partial(_keep_later, view, timeline, record_key(table, owner), erased, owners_timeline)
+        erased = yield from update(view, attempt)
 
 
 def _keep_later(
     view: View, timeline: bytes, key: bytes, erased: ErasedOwner, owners_timeline: bytes
 ) -> Script[ErasedOwner]:
     """Put a record into a timeline, unless that has a later one. Return the one that it has then."""
-    timeout_s, conflicts = view.settings.timeout_s, 0
-    while True:
-        found = yield from read_stored(view, [timeline], [key], timeout_s)
-        stored = None if (item := found.items[0]) is None else decode_record(item.value)
-        if stored is not None and stored.version > erased.version:
-            # After a restore from survivors, a record may be ahead of its owner's timeline. That one is the earlier.
-            reached = yield from read_version(view, owners_timeline, timeout_s)
-            if stored.version <= reached:
-                return stored
-        if item is not None and erased.has_id and timeline == erased_timeline(view):  # it may stand for an id
-            yield from put_records(view, rows_of_ids(erasures_in({item.id: item.value})))
-        if stored is not None and not erased.is_of_all_tables:
-            erased = msgspec.structs.replace(erased, earlier_of_all=max(erased.last_of_all, stored.last_of_all))
-        value = msgspec.msgpack.encode(erased)
-        request = WriteRequest(timeline, bytes((PUT,)), [key], [value], found.versions[0], by_item=True)
-        with suppress(VersionConflict):
-            yield from write_one(view, request, timeout_s)
-            return erased
-        conflicts += 1
-        yield Sleep(view.back_off_s(conflicts))
+    timeout_s = view.settings.timeout_s
+    item, version = yield from read_item(view, timeline, key, timeout_s)
+    stored = None if item is None else decode_record(item.value)
+    if stored is not None and stored.version > erased.version:
+        # After a restore from survivors, a record may be ahead of its owner's timeline. That one is the earlier.
+        reached = yield from read_version(view, owners_timeline, timeout_s)
+        if stored.version <= reached:
+            return stored
+    if item is not None and erased.has_id and timeline == erased_timeline(view):  # it may stand for an id
+        yield from put_records(view, rows_of_ids(erasures_in({item.id: item.value})))
+    if stored is not None and not erased.is_of_all_tables:
+        erased = msgspec.structs.replace(erased, earlier_of_all=max(erased.last_of_all, stored.last_of_all))
+    request = WriteRequest(timeline, bytes((PUT,)), [key], [msgspec.msgpack.encode(erased)], version, by_item=True)
+    yield from write_one(view, request, timeout_s)
+    return erased
 
 
 def find_records(view: View, table: str, owners: list[bytes]) -> Script[Mapping[bytes, ErasedOwner | TimeTierError]]:
@@ -139,16 +135,8 @@ def _read_records(view: View, table: str, owners: Sequence[bytes]) -> Script[dic
 
 def read_all_records(view: View) -> Script[Records]:
     """Return all rows. Those that are written meanwhile may be missing."""
-    records: Records = {}
-    before = b""
-    while True:
-        queries = ReadQueries([erased_timeline(view)], [before], [_PAGE_ITEMS])
-        pages = yield from read_stored_pages(view, queries, view.settings.timeout_s)
-        records.update((item.id, item.value) for item in pages.items[0])
-        if not pages.more[0]:
-            return records
-        if pages.items[0]:
-            before = item_key(0, pages.items[0][-1].id)
+    items = yield from Scan(view, TimelineSpan(erased_timeline(view), b"", b""), own=True).all_items()
+    return {item.id: item.value for item in items}
 
 
 def describe_lacking(lacking: Mapping[str, str]) -> list[str]:

@@ -11,17 +11,18 @@ interrupted, repeated, or taken by several at once. A cluster with one storage g
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from itertools import groupby
 
 from ..catalog.erasure_records import HAS_ALL_KEY, copies_timeline, erased_timeline
 from ..catalog.timeline_listing import list_timelines
-from ..errors import VersionConflict
 from ..keys import bucket_of, bucket_prefix, item_key, owner_in
 from ..messages import DELETE, PUT
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..timelines.erasures import OF_IDS, record_key
-from ..transport.single_calls import read_stored, write_all
+from ..transport.records import update
+from ..transport.single_calls import read_item, read_stored, write_all
 from ..transport.spans import TimelineSpan, read_span
 from ..transport.write_requests import WriteRequest
 
@@ -101,15 +102,13 @@ def _copy(view: View, table: str, timelines: list[bytes]) -> Script[None]:
     found = (yield from read_stored(view, [records] * len(keys), list(keys.values()), timeout_s)).items if keys else []
     erased = [timeline for timeline, record in zip(keys, found, strict=True) if record is not None]
     for bucket, its_timelines in groupby(erased, bucket_of):
-        copies, its_keys = copies_timeline(view, bucket), [keys[timeline] for timeline in its_timelines]
-        while True:
-            # The records again, after the version: an erasure meanwhile either is read, or fails the condition.
-            (version,) = (yield from read_stored(view, [copies], [HAS_ALL_KEY], timeout_s)).versions
-            items = (yield from read_stored(view, [records] * len(its_keys), its_keys, timeout_s)).items
-            values = [item.value for item in items if item is not None]
-            request = WriteRequest(copies, bytes((PUT,)) * len(its_keys), its_keys, values, version)
-            try:
-                yield from write_all(view, [request])
-                break
-            except VersionConflict:
-                continue
+        its_keys = [keys[timeline] for timeline in its_timelines]
+        yield from update(view, partial(_write_copies, view, copies_timeline(view, bucket), its_keys))
+
+
+def _write_copies(view: View, copies: bytes, keys: list[bytes]) -> Script[None]:
+    # The records again, after the version: an erasure meanwhile either is read, or fails the condition.
+    _, version = yield from read_item(view, copies, HAS_ALL_KEY, view.settings.timeout_s)
+    items = (yield from read_stored(view, [erased_timeline(view)] * len(keys), keys, view.settings.timeout_s)).items
+    values = [item.value for item in items if item is not None]
+    yield from write_all(view, [WriteRequest(copies, bytes((PUT,)) * len(keys), keys, values, version)])

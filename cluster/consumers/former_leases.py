@@ -16,9 +16,9 @@ from ..messages import DELETE, PUT
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..timelines.internal import Internal
-from ..timelines.packed_items import Item
+from ..transport.records import Scan
 from ..transport.single_calls import read_stored, write_one
-from ..transport.spans import TimelineSpan, read_span, scan
+from ..transport.spans import TimelineSpan, read_span
 from ..transport.write_requests import WriteRequest
 from .group_calls import Heartbeat
 
@@ -67,8 +67,7 @@ class LeaseRecorder:
 
 def read_leases(view: View) -> Script[dict[bytes, FormerLeases]]:
     """Return all records, by their keys."""
-    items: list[Item] = []
-    yield from scan(view, TimelineSpan(_timeline(view), b"", b"", oldest=True), _PAGE_ITEMS, items.append)
+    items = yield from Scan(view, TimelineSpan(_timeline(view), b"", b"", oldest=True), _PAGE_ITEMS).all_items()
     return {item_key(item.timestamp, item.id): _decode(item.value) for item in items}
 
 

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from itertools import count
+from functools import partial
 from typing import NamedTuple
 
 from ..catalog.erasure_records import record_erasure
-from ..errors import VersionConflict
 from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
 from ..timelines.erasures import ERASURE_IDS, ErasedOwner
+from ..transport.records import update
 from .former_leases import read_leases, remove_leases
 from .groups import Group, list_groups
 from .positions import OtherGeneration
@@ -58,7 +58,7 @@ def recall_work(
             if membership := (yield from group.read()).membership:
                 with suppress(OtherGeneration):  # then all entries go
                     yield from group.positions.forget(membership.generation, owner, versions[table])
-            if recall := (yield from _change_claims(view, group)):
+            if recall := (yield from update(view, partial(_change_claims, view, group))):
                 recalls.append(recall)
     # Last, so that a generation has either got new claims, or has left its record by now.
     for key, former in (yield from read_leases(view)).items():
@@ -71,21 +71,15 @@ def recall_work(
 
 
 def _change_claims(view: View, group: Group) -> Script[Recall | None]:
-    for conflicts in count(1):
-        state = yield from group.read()
-        if (membership := state.membership) is None or not membership.workers:
-            break
-        for member in membership.workers:
-            member.claim = state.version + 1
-        try:
-            claim = yield from group.write(membership, state.version)
-        except VersionConflict:
-            yield Sleep(view.back_off_s(conflicts))
-            continue
-        ends_s = {member.worker: view.now() + member.takeover_s * _LEASE for member in membership.workers}
-        yield from group.notify_workers()
-        return Recall(group.table, group.name, membership.generation, claim, ends_s)
-    return None
+    state = yield from group.read()
+    if (membership := state.membership) is None or not membership.workers:
+        return None
+    for member in membership.workers:
+        member.claim = state.version + 1
+    claim = yield from group.write(membership, state.version)
+    ends_s = {member.worker: view.now() + member.takeover_s * _LEASE for member in membership.workers}
+    yield from group.notify_workers()
+    return Recall(group.table, group.name, membership.generation, claim, ends_s)
 
 
 def await_recalls(view: View, recalls: Sequence[Recall]) -> Script[None]:

@@ -15,7 +15,7 @@ learn of a change at their next renewal, and the list is checked again when it i
 
 from __future__ import annotations
 
-from contextlib import suppress
+import math
 from functools import partial
 from typing import NamedTuple
 
@@ -25,7 +25,7 @@ from ..catalog.table_changes import earliest_of, positions_in, read_changes
 from ..errors import InvalidRequest, OutcomeUnknown, Rejected, TooLarge, Unavailable, VersionConflict
 from ..keys import bucket_of, item_key, table_bytes, timeline_key
 from ..messages import DELETE, KEPT_CHANGES, PUT, ClockReading, ConsumedTables
-from ..scripting.effects import Script, Sleep, side_by_side
+from ..scripting.effects import Script, side_by_side
 from ..scripting.health.outages import Outages
 from ..scripting.replicas import Query, ask_each
 from ..scripting.view import View
@@ -34,7 +34,8 @@ from ..timelines.internal import groups_timeline
 from ..timelines.partitions import set_of
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import read_items
-from ..transport.single_calls import read_stored, write_one
+from ..transport.records import update
+from ..transport.single_calls import read_stored, write_all, write_one
 from ..transport.spans import TimelineSpan, read_span
 from ..transport.write_requests import WriteRequest, wipe_of
 from .beginning import WriteClocks
@@ -176,39 +177,34 @@ class Group:
 
     def renew(self, renewal: Renewal) -> Script[Lease]:
         """See `GroupCalls.renew`."""
-        view, table, conflicts = self._view, self.table.encode(), 0
-        if renewal.cursor is not None:
-            positions_in(view, table, renewal.cursor)  # a bad one would stop whoever gets these partitions
+        if renewal.cursor is not None:  # a bad one would stop whoever gets these partitions
+            positions_in(self._view, self.table.encode(), renewal.cursor)
         in_flight = {owner: self.positions.partition_of(owner) for owner in renewal.in_flight}
-        while True:
-            state = yield from self.read(for_lease=True)
-            if view.has_several_groups and not (state.membership and state.membership.is_ready) and not renewal.leaves:
-                state = yield from self.read()  # no group may begin without being listed
-            membership = state.membership
-            if membership is None and (renewal.generation or renewal.leaves):
-                raise self._gone()
-            if not state.is_listed:  # also after a removal that has overlapped the creation
-                yield from self.add_to_list()
-            try:
-                if membership is None:
-                    yield from self.write(self.new_membership(renewal.start), state.version)
-                    continue
-                if not membership.is_ready:
-                    yield from self._prepare(membership, state.version, state.written_us)
-                    return Lease(membership.generation, is_ready=False)
-                before = membership.arrangement()
-                earliest = partial(earliest_of, view, table)
-                lease = membership.renew(renewal, state.version + 1, state.written_us, in_flight, earliest)
-                yield from self.write(membership, state.version)
-            except VersionConflict:
-                conflicts += 1
-                yield Sleep(view.back_off_s(conflicts))
-                continue
-            lease.rebalance, lease.buckets = state.rebalance, view.routing.topology.buckets
-            lease.has_sweeps = True
-            if membership.arrangement() != before and (yield from self._notify_if_at_hand()) == state.rebalance + 1:
-                lease.rebalance += 1  # nobody else has notified meanwhile
-            return lease
+        return (yield from update(self._view, partial(self._renew, renewal, in_flight)))
+
+    def _renew(self, renewal: Renewal, in_flight: dict[bytes, int]) -> Script[Lease]:
+        view, state = self._view, (yield from self.read(for_lease=True))
+        if view.has_several_groups and not (state.membership and state.membership.is_ready) and not renewal.leaves:
+            state = yield from self.read()  # no group may begin without being listed
+        membership = state.membership
+        if membership is None and (renewal.generation or renewal.leaves):
+            raise self._gone()
+        if not state.is_listed:  # also after a removal that has overlapped the creation
+            yield from self.add_to_list()
+        if membership is None:
+            yield from self.write(self.new_membership(renewal.start), state.version)
+            return (yield from self._renew(renewal, in_flight))
+        if not membership.is_ready:
+            yield from self._prepare(membership, state.version, state.written_us)
+            return Lease(membership.generation, is_ready=False)
+        before, earliest = membership.arrangement(), partial(earliest_of, view, self.table.encode())
+        lease = membership.renew(renewal, state.version + 1, state.written_us, in_flight, earliest)
+        yield from self.write(membership, state.version)
+        lease.rebalance, lease.buckets = state.rebalance, view.routing.topology.buckets
+        lease.has_sweeps = True
+        if membership.arrangement() != before and (yield from self._notify_if_at_hand()) == state.rebalance + 1:
+            lease.rebalance += 1  # nobody else has notified meanwhile
+        return lease
 
     def _notify_if_at_hand(self) -> Script[int]:
         """Like `notify_workers`. Return 0 if the bell can't be written."""
@@ -242,7 +238,9 @@ class Group:
         # A silent node may have dated a change later still. That only gives the group more, so it is not waited for.
         if not (yield from clocks.reach(written_us + clocks.spread_us, with_silent=False)):
             return
-        if not (yield from self.align_partitions(membership, version)):
+        try:
+            yield from self.align_partitions(membership, version)
+        except VersionConflict:  # somebody else is at it, and a renewal need not wait for them
             return
         if is_skipping:
             (assignment,) = membership.assignments
@@ -272,8 +270,8 @@ class Group:
         membership.is_ready = True
         yield from self.write(membership, version)
 
-    def align_partitions(self, membership: Membership | None, version: int) -> Script[bool]:
-        """Empty the partitions of other generations. False if the membership or a partition has changed meanwhile."""
+    def align_partitions(self, membership: Membership | None, version: int) -> Script[None]:
+        """Empty the partitions of other generations. Raises VersionConflict if they or the membership have changed."""
         record = None if membership is None else PartitionRecord(membership.generation, membership.start == "now")
         states = yield from self.positions.states(range(self.positions.count))
         outdated = {
@@ -282,69 +280,75 @@ class Group:
             if (state.record and state.record.generation) != (record and record.generation)
         }
         # After the partitions: they may belong to a later generation by now.
-        if outdated and (yield from self.read()).version != version:
-            return False
-        return (yield from self.positions.replace(outdated, record))
+        is_stale = outdated and (yield from self.read()).version != version
+        if is_stale or not (yield from self.positions.replace(outdated, record)):
+            raise VersionConflict(f"group {self.name!r} of table {self.table!r} has changed")
 
     # ------------------------------------------------------------ operators
 
     def reset(self, start: Start) -> Script[None]:
         """Begin anew, with the same workers. Raises InvalidRequest if there is no such group."""
-        fresh, is_written, leases = self.new_membership(start), False, LeaseRecorder(self._view, self.table, self.name)
-        while True:
-            state = yield from self.read()
-            if (found := state.membership) is None:
-                raise self._not_found()
-            if is_written and found.is_ready:
-                break
-            with suppress(VersionConflict):
-                if is_written:
-                    yield from self._prepare(found, state.version, state.written_us)
-                else:
-                    yield from leases.record(found.generation, [worker.heartbeat for worker in found.workers])
-                    yield from self.write(fresh, state.version)
-                    is_written = True
+        fresh, leases = self.new_membership(start), LeaseRecorder(self._view, self.table, self.name)
+
+        def replace() -> Script[None]:
+            found, state = yield from self._read_existing()
+            yield from leases.record(found.generation, [worker.heartbeat for worker in found.workers])
+            yield from self.write(fresh, state.version)
+
+        def prepare() -> Script[None]:
+            found, state = yield from self._read_existing()
+            while not found.is_ready:
+                yield from self._prepare(found, state.version, state.written_us)
+                found, state = yield from self._read_existing()
+
+        yield from update(self._view, replace)
+        yield from update(self._view, prepare, math.inf)  # a conflict means that a worker has taken the step
         yield from self.notify_workers()
 
     def retry(self) -> Script[int]:
         """End the pauses of all failed owners, and return their number. Raises InvalidRequest without such a group."""
-        owners = None
-        while True:
-            membership, version, *_ = yield from self.read()
-            if membership is None:
-                raise self._not_found()
+        owners: list[bytes] | None = None
+
+        def attempt() -> Script[int]:
+            nonlocal owners
+            membership, state = yield from self._read_existing()
             if not membership.is_ready:
                 return 0
-            with suppress(VersionConflict, OtherGeneration):
-                if owners is None:
-                    pending = yield from self.positions.all_pending(membership.generation)
-                    owners = [note.owner for note in pending if note.failures or note.pause_s]
-                    yield from self.positions.end_pauses(membership.generation, owners)
-                for assignment in membership.workers:
-                    assignment.claim = version + 1  # so its worker reads the pending entries again
-                yield from self.write(membership, version)
-                yield from self.notify_workers()
-                return len(owners)
+            if owners is None:
+                pending = yield from self.positions.all_pending(membership.generation)
+                owners = [note.owner for note in pending if note.failures or note.pause_s]
+                yield from self.positions.end_pauses(membership.generation, owners)
+            for assignment in membership.workers:
+                assignment.claim = state.version + 1  # so its worker reads the pending entries again
+            yield from self.write(membership, state.version)
+            yield from self.notify_workers()
+            return len(owners)
 
-    def _not_found(self) -> InvalidRequest:
-        return InvalidRequest(f"table {self.table!r} has no group {self.name!r}: `timetier consumers` lists them")
+        return update(self._view, attempt, repeat_on=(VersionConflict, OtherGeneration))
+
+    def _read_existing(self) -> Script[tuple[Membership, GroupState]]:
+        state = yield from self.read()
+        if state.membership is None:
+            raise InvalidRequest(f"table {self.table!r} has no group {self.name!r}: `timetier consumers` lists them")
+        return state.membership, state
 
     def remove(self) -> Script[bool]:
         """Remove all state of the group. Return whether there was any."""
         view, existed, leases = self._view, False, LeaseRecorder(self._view, self.table, self.name)
-        while True:
-            state = yield from self.read()
-            existed |= state.is_listed or state.membership is not None
-            if not existed:
-                return False
-            if (found := state.membership) is not None:
+
+        def attempt() -> Script[None]:
+            nonlocal existed
+            found, version, _, is_listed, _ = yield from self.read()
+            existed |= is_listed or found is not None
+            if found is not None:
                 yield from leases.record(found.generation, [worker.heartbeat for worker in found.workers])
-                with suppress(VersionConflict):
-                    yield from write_one(
-                        view, wipe_of(self.membership_timeline, state.version), view.settings.timeout_s
-                    )
-            elif (yield from self.align_partitions(None, state.version)):
-                break
+                (version,) = yield from write_all(view, [wipe_of(self.membership_timeline, version)])
+            if existed:
+                yield from self.align_partitions(None, version)
+
+        yield from update(view, attempt)
+        if not existed:
+            return False
         yield from write_one(view, wipe_of(self.rebalance_timeline, -1), view.settings.timeout_s)  # which also notifies
         unlisting = WriteRequest(list_timeline(view), bytes((DELETE,)), [self._list_key], [b""])
         yield from write_one(view, unlisting, view.settings.timeout_s)

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from ..catalog.table_changes import earliest_of, read_changes
 from ..errors import OutcomeUnknown, TimeTierError, Unavailable
-from ..keys import decode_token, timestamp_floor
+from ..keys import timestamp_floor
 from ..messages import TimelineChanges
 from ..scripting.bucket_ownership import despite_moves
 from ..scripting.effects import Script
@@ -18,7 +18,8 @@ from ..scripting.replicas import NotServed
 from ..scripting.view import View
 from ..status.consumers import GroupLag, unmeasured
 from ..timelines.version_bases import LEAST_BASE, VersionBases
-from ..transport.spans import TimelineSpan, read_span
+from ..transport.records import Scan
+from ..transport.spans import TimelineSpan
 from .group_calls import MOST_AT_ONCE, Noted
 from .groups import Group, list_groups
 from .losses import not_erased
@@ -192,9 +193,8 @@ class _Measurement:
         self._lag["gap_owners"] += may_be_lost  # until the items show otherwise, which may take too long
         self._spend(_SPAN_COST)
         for low, last in (yield from later_spans(self._view, place, self._behind[place.owner])):
-            span = TimelineSpan(place.timeline, timestamp_floor(low), b"", oldest=True)
-            while True:
-                page = yield from read_span(self._view, span, _SPAN_COST, self._view.settings.timeout_s)
+            scan = Scan(self._view, TimelineSpan(place.timeline, timestamp_floor(low), b"", oldest=True), _SPAN_COST)
+            while page := (yield from scan.next_page()):
                 written = {item.version: item.written_us for item in page.items if item.version > place.position}
                 self._since_us = min([self._since_us, *written.values()])
                 versions.update(version for version in written if version in wanted)
@@ -202,9 +202,8 @@ class _Measurement:
                     self._lag["gap_owners"] -= may_be_lost
                     return
                 self._spend(_SPAN_COST)
-                if page.next is None or (page.items and page.items[-1].timestamp > last):
+                if page.items and page.items[-1].timestamp > last:
                     break
-                span = span.beyond(decode_token(page.next) + b"\x00")
         if may_be_lost:
             self._lost[place] = gap.version
         if first not in versions:

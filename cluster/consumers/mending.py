@@ -14,31 +14,30 @@ be lost. But none may be skipped, which takes these steps. All of them may be re
 
 from __future__ import annotations
 
-from collections.abc import Callable, Set
-from contextlib import suppress
-from itertools import count
+from collections.abc import Set
+from functools import partial
 
 from ..catalog.erasure_records import erased_timeline
 from ..catalog.timeline_listing import list_timelines
-from ..errors import Unavailable, VersionConflict
-from ..keys import bucket_prefix, decode_token, item_key, owner_in, split_timeline
+from ..errors import VersionConflict
+from ..keys import bucket_prefix, item_key, owner_in, split_timeline
 from ..messages import DELETE
-from ..scripting.effects import Script, Sleep
+from ..scripting.effects import Script
 from ..scripting.view import View
 from ..timelines.erasures import decode_record, record_id
 from ..timelines.packed_items import Item
-from ..transport.single_calls import read_stored, write_one
-from ..transport.spans import TimelineSpan, read_span
+from ..transport.records import Scan, update
+from ..transport.single_calls import read_item, write_one
+from ..transport.spans import TimelineSpan
 from ..transport.write_requests import WriteRequest, wipe_of
 from .former_leases import LeaseRecorder
 from .group_calls import Progress
 from .group_erasure import await_recalls, recall_work
-from .groups import Group
+from .groups import Group, GroupState
 from .membership import Membership
 from .positions import STATE_TABLE, OtherGeneration, PartitionRecord
 
 _PAGE = 1_000
-_MOST_CONFLICTS = 20  # in a row, with the writers of an erased owner
 
 
 def group_of(view: View, timeline: bytes) -> Group | None:
@@ -63,84 +62,77 @@ def mend_list(view: View) -> Script[None]:
 def mend_group(view: View, group: Group, accepted: Set[bytes]) -> Script[bool]:
     """Mend a group, of whose timelines these were `accepted`. Return whether it exists. Raises the store's errors."""
     if group.membership_timeline in accepted:
-        yield from _mend_membership(view, group, accepted)
-    for conflicts in count(1):
-        state = yield from group.read()
-        if (membership := state.membership) is None:
-            if (yield from group.align_partitions(None, state.version)):
-                return False
-            continue
-        with suppress(VersionConflict, OtherGeneration):
-            if (yield from _mend_partitions(group, membership, state.version)):
-                yield from _compare_all_owners(view, group, membership.generation)
-                break
-        yield Sleep(view.back_off_s(conflicts))
+        leases = LeaseRecorder(view, group.table, group.name)
+        yield from update(view, partial(_mend_membership, group, accepted, leases))
+    state = yield from update(view, partial(_mend_state, view, group), repeat_on=(VersionConflict, OtherGeneration))
+    if state.membership is None:
+        return False
     if not state.is_listed:
         yield from group.add_to_list()
     yield from group.notify_workers()
     return True
 
 
-def _mend_membership(view: View, group: Group, accepted: Set[bytes]) -> Script[None]:
+def _mend_membership(group: Group, accepted: Set[bytes], leases: LeaseRecorder) -> Script[None]:
     """Replace the membership by what the partitions tell of it: they follow it in each creation, reset and removal."""
-    positions, leases = group.positions, LeaseRecorder(view, group.table, group.name)
-    for conflicts in count(1):
-        state = yield from group.read()
-        found, states = state.membership, (yield from positions.states(range(positions.count)))
-        intact = {
-            its.record for timeline, its in zip(positions.timelines, states, strict=False) if timeline not in accepted
-        }
-        records = {record for record in intact or {its.record for its in states} if record is not None}
-        if intact == {None}:
-            if found is not None and found.is_ready:  # so it was removed since
-                yield from group.remove()
-            return
-        if not records and found is None and not state.is_listed:
-            return
-        fresh = group.new_membership("now" if any(record.is_skipping for record in records) else "all")
-        if len(records) == 1 and None not in intact and fresh.start == "all":  # else workers prepare it anew
-            fresh.generation = records.pop().generation
-            fresh.is_ready = True
-        if found is not None:
-            fresh.created_us = found.created_us
-            yield from leases.record(found.generation, [worker.heartbeat for worker in found.workers])
-        with suppress(VersionConflict):
-            yield from group.write(fresh, state.version)
-            return
-        yield Sleep(view.back_off_s(conflicts))
+    positions, state = group.positions, (yield from group.read())
+    found, states = state.membership, (yield from positions.states(range(positions.count)))
+    intact = {
+        its.record for timeline, its in zip(positions.timelines, states, strict=False) if timeline not in accepted
+    }
+    records = {record for record in intact or {its.record for its in states} if record is not None}
+    if intact == {None}:
+        if found is not None and found.is_ready:  # so it was removed since
+            yield from group.remove()
+        return
+    if not records and found is None and not state.is_listed:
+        return
+    fresh = group.new_membership("now" if any(record.is_skipping for record in records) else "all")
+    if len(records) == 1 and None not in intact and fresh.start == "all":  # else workers prepare it anew
+        fresh.generation = records.pop().generation
+        fresh.is_ready = True
+    if found is not None:
+        fresh.created_us = found.created_us
+        yield from leases.record(found.generation, [worker.heartbeat for worker in found.workers])
+    yield from group.write(fresh, state.version)
 
 
-def _mend_partitions(group: Group, membership: Membership, version: int) -> Script[bool]:
-    """Give each partition the record of the group. Return False if anything has changed meanwhile."""
-    if not membership.is_ready:
-        return (yield from group.align_partitions(membership, version))
+def _mend_state(view: View, group: Group) -> Script[GroupState]:
+    """Make the partitions and the cursors agree with the membership. Return the state that was found."""
+    state = yield from group.read()
+    if (membership := state.membership) is None or not membership.is_ready:
+        yield from group.align_partitions(membership, state.version)
+    else:
+        yield from _mend_partitions(group, membership)
+    if membership is not None:
+        yield from update(view, partial(_compare_all_owners, group, membership.generation))
+    return state
+
+
+def _mend_partitions(group: Group, membership: Membership) -> Script[None]:
+    """Give each partition the record of a ready group. Raises VersionConflict, OtherGeneration."""
     positions, record = group.positions, PartitionRecord(membership.generation)
     states = yield from positions.states(range(positions.count))
     outdated = {partition: state for partition, state in enumerate(states) if state.record != record}
     # After the partitions: they may belong to a later generation by now.
     if (present := (yield from group.read()).membership) is None or present.generation != membership.generation:
-        return False
+        raise OtherGeneration
     if not (yield from positions.replace(outdated, record)):
-        return False
+        raise VersionConflict(f"a partition of group {group.name!r} has changed")
     # An entry that was deleted may be back. Saving its owner removes it, if the position has reached it.
     pending = yield from positions.all_pending(membership.generation)
     yield from positions.save(membership.generation, [Progress(entry.owner) for entry in pending])
-    return True
 
 
-def _compare_all_owners(view: View, group: Group, generation: str) -> Script[None]:
+def _compare_all_owners(group: Group, generation: str) -> Script[None]:
     """Drop the cursors: they have passed owners whose pending entries or positions may be lost."""
-    for conflicts in count(1):
-        state = yield from group.read()
-        if (membership := state.membership) is None or membership.generation != generation:
-            raise OtherGeneration
-        for assignment in membership.assignments:
-            assignment.cursor = None
-            assignment.claim = state.version + 1  # so its worker begins anew, and doesn't store the cursor that it has
-        with suppress(VersionConflict):
-            yield from group.write(membership, state.version)
-            return
-        yield Sleep(view.back_off_s(conflicts))
+    state = yield from group.read()
+    if (membership := state.membership) is None or membership.generation != generation:
+        raise OtherGeneration
+    for assignment in membership.assignments:
+        assignment.cursor = None
+        assignment.claim = state.version + 1  # so its worker begins anew, and doesn't store the cursor that it has
+    yield from group.write(membership, state.version)
 
 
 def delete_erased_items(view: View, timeline: bytes) -> Script[bool]:
@@ -150,7 +142,7 @@ def delete_erased_items(view: View, timeline: bytes) -> Script[bool]:
     """
     _, table, owner = split_timeline(timeline)
     key, timeout_s = item_key(0, record_id(table.decode(), owner)), view.settings.timeout_s
-    (record,) = (yield from read_stored(view, [erased_timeline(view)], [key], timeout_s)).items
+    record, _ = yield from read_item(view, erased_timeline(view), key, timeout_s)
     if record is None:
         return False
     erased = decode_record(record.value)
@@ -159,33 +151,21 @@ def delete_erased_items(view: View, timeline: bytes) -> Script[bool]:
         # After a restore from survivors, the record's version may have been given to a later write.
         return item.version < erased.version and item.written_us <= record.written_us
 
-    for conflicts in range(1, _MOST_CONFLICTS + 1):
-        version, old, has_others = yield from _sort_out(view, timeline, is_erased)
-        if not old:
-            return False
-        with suppress(VersionConflict):
-            if has_others:
-                for start in range(0, len(old), _PAGE):
-                    keys = old[start : start + _PAGE]
-                    request = WriteRequest(timeline, bytes((DELETE,)) * len(keys), keys, [b""] * len(keys), version)
-                    version = yield from write_one(view, request, timeout_s)
-                return True
+    def attempt() -> Script[bool]:
+        scan, old, has_others = Scan(view, TimelineSpan(timeline, b"", b"")), list[bytes](), False
+        while page := (yield from scan.next_page()):
+            old += [item_key(item.timestamp, item.id) for item in page.items if is_erased(item)]
+            has_others |= not all(map(is_erased, page.items))
+        version = scan.version
+        if has_others:
+            for start in range(0, len(old), _PAGE):
+                keys = old[start : start + _PAGE]
+                request = WriteRequest(timeline, bytes((DELETE,)) * len(keys), keys, [b""] * len(keys), version)
+                version = yield from write_one(view, request, timeout_s)
+        elif old:
             version = yield from write_one(view, wipe_of(timeline, version), timeout_s)
             recalling = recall_work(view, owner, {table.decode(): version}, of_all_tables=erased.is_of_all_tables)
             yield from await_recalls(view, (yield from recalling))
-            return True
-        yield Sleep(view.back_off_s(conflicts))
-    raise Unavailable("it has items that were erased, and keeps being written: stop that")
+        return bool(old)
 
-
-def _sort_out(view: View, timeline: bytes, is_erased: Callable[[Item], bool]) -> Script[tuple[int, list[bytes], bool]]:
-    """Return a version, the keys of the erased items from then on, and whether there are others."""
-    span, versions, keys, has_others = TimelineSpan(timeline, b"", b""), [], [], False
-    while True:
-        page = yield from read_span(view, span, _PAGE, view.settings.timeout_s)
-        versions.append(page.version)
-        keys += [item_key(item.timestamp, item.id) for item in page.items if is_erased(item)]
-        has_others |= not all(map(is_erased, page.items))
-        if page.next is None:
-            return versions[0], keys, has_others
-        span = span.beyond(decode_token(page.next))
+    return (yield from update(view, attempt))

@@ -35,6 +35,7 @@ from ..timelines.erasures import digest_of
 from ..timelines.partitions import PARTITIONS, partition_of
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import WriteRequest, read_items, read_pages, write
+from ..transport.records import update
 from ..transport.single_calls import read_stored
 from .group_calls import MOST_AT_ONCE, Noted, NotesPage, NotesPlace, Progress, retry_pause_s
 
@@ -278,8 +279,9 @@ class Positions:
 
     def note_losses(self, generation: str, gaps: Mapping[Place, int]) -> Script[None]:
         """Record that changes are lost after some positions, each up to a version. Raises OtherGeneration."""
-        places, conflicts = list(gaps), 0
-        while places:
+        places = list(gaps)
+
+        def attempt() -> Script[None]:
             partitions = sorted({partition_of(place.timeline) for place in places})
             states = dict(zip(partitions, (yield from self.states(partitions)), strict=True))
             if any(state.record is None or state.record.generation != generation for state in states.values()):
@@ -297,9 +299,12 @@ class Positions:
             failed = yield from self._write(
                 {at: (states[at], [*its, (PUT, _LOST_KEY, counts[at].to_bytes(8))]) for at, its in mutations.items()}
             )
-            places = [place for place in places if partition_of(place.timeline) in failed]
-            if failed and (conflicts := conflicts + 1) > 1:
-                yield Sleep(self._view.back_off_s(conflicts))
+            places[:] = [place for place in places if partition_of(place.timeline) in failed]
+            if places:
+                raise VersionConflict("a partition of the group has changed")
+
+        if places:
+            yield from update(self._view, attempt)
 
     def end_pauses(self, generation: str, owners: list[bytes]) -> Script[None]:
         """Let the last failures of some owners lie long ago. Raises OtherGeneration."""
@@ -320,7 +325,10 @@ class Positions:
     def _update(
         self, generation: str, owners: list[bytes], change: Callable[[bytes, Standing], Standing], is_skip: bool
     ) -> Script[None]:
-        """Change where some owners stand. The error of a partition is raised when the others are written."""
+        """Change where some owners stand. The error of a partition is raised when the others are written.
+
+        This is no `update`: a worker's own saves meet each other, so the first retry is at once, with further owners.
+        """
         conflicts, errors = 0, dict[int, TimeTierError]()
         while owners:
             partitions = {owner: self.partition_of(owner) for owner in owners[:MOST_AT_ONCE]}

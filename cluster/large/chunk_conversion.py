@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from ..errors import Corrupt, Expired, TimeTierError, Unavailable, VersionConflict
-from ..keys import decode_token, item_key
+from ..keys import item_key
 from ..messages import DELETE, PUT
 from ..scripting.effects import Script
 from ..scripting.view import View
@@ -23,7 +23,8 @@ from ..timelines.chunks import Chunks, Place, chunks_at, chunks_of, is_in_chunks
 from ..timelines.packed_items import Item
 from ..transport.batch import describe_timeline
 from ..transport.reads_and_writes import write
-from ..transport.single_calls import read_stored, write_one
+from ..transport.records import Scan, update
+from ..transport.single_calls import read_item, read_stored, write_one
 from ..transport.spans import TimelineSpan, read_span
 from ..transport.write_requests import WriteRequest
 from .chunk_notes import ANNOUNCED, note_key, notes_timeline
@@ -31,8 +32,6 @@ from .upload import Upload, large_in
 
 ABANDONED_S = 3_600  # a writer that has paused for so long is given up
 PURGE_ABANDONED_S = 60  # the same in a purge
-PAGE_ITEMS = 1_000
-_ROUNDS = 30  # for one upload; three are needed, and one is lost to each write of the same item
 
 
 class Conversion:
@@ -55,19 +54,18 @@ class Conversion:
 
     def of_all(self) -> Script[bool]:
         """Read the whole timeline, and convert what it has."""
-        span, is_clean = TimelineSpan(self._timeline, b"", b"", oldest=True), True
-        while True:
-            page = yield from read_span(self._view, span, PAGE_ITEMS, self._timeout_s)
+        whole, is_clean = TimelineSpan(self._timeline, b"", b"", oldest=True), True
+        scan = Scan(self._view, whole, timeout_s=self._timeout_s)
+        while page := (yield from scan.next_page()):
             uploads = sorted({chunks for item in page.items if (chunks := chunks_at(item.timestamp, item.id))})
             for chunks in uploads:
                 is_clean &= yield from self._migrate(chunks)
             for item in page.items:
                 if is_reserved(item.id, item.value):
                     is_clean &= yield from self._release(item)
-            if page.next is None:
-                return is_clean
-            passed = [decode_token(page.next), *[item_key(*chunks.span[1]) for chunks in uploads]]
-            span = span.beyond(max(passed) + b"\x00")
+            passed = [item_key(*chunks.span[1]) + b"\x00" for chunks in uploads]
+            scan.rest = scan.rest.beyond(max([scan.rest.after, *passed]))
+        return is_clean
 
     def of_item(self, place: Place) -> Script[None]:
         """Convert the upload that a reader has met at a place, unless it is gone. Raises Corrupt if it lacks chunks."""
@@ -85,23 +83,29 @@ class Conversion:
         raise Corrupt(f"{which} lacks chunks: write it again, or delete it")
 
     def _migrate(self, chunks: Chunks) -> Script[bool]:
-        first, *others = chunks.places
+        place, (first, *others) = (chunks.timestamp, chunks.id), chunks.places
         was_committed = is_stopped = False
-        for _ in range(_ROUNDS):
-            item, version = yield from self._read((chunks.timestamp, chunks.id))
+
+        def attempt() -> Script[bool]:
+            nonlocal was_committed, is_stopped
+            item, version = yield from self._read(place)
             if _referred_by(item) == chunks:
                 if (value := (yield from self._value_in(others))) is None:
                     return False  # a load may still bring the rest
                 was_committed, is_stopped = True, False  # a load may have brought chunk 0 back
                 yield from self._convert(chunks, value)
-            elif not is_stopped:
+                item, version = yield from self._read(place)
+            if _referred_by(item) != chunks and not is_stopped:
                 if not was_committed and (yield from self._may_be_committed(chunks)):
                     return False
                 is_stopped = yield from self._delete([first], version)
-            elif (yield from self._delete(others, version)):
-                self.removed += not was_committed
-                return True
-        raise Unavailable(f"{describe_timeline(self._timeline)} changes too fast to be converted: try again")
+                item, version = yield from self._read(place)
+            if _referred_by(item) == chunks or not is_stopped or not (yield from self._delete(others, version)):
+                raise VersionConflict(f"{describe_timeline(self._timeline)} changes too fast to be converted")
+            self.removed += not was_committed
+            return True
+
+        return update(self._view, attempt)
 
     def _value_in(self, places: Sequence[Place]) -> Script[bytes | None]:
         pieces = []
@@ -165,8 +169,7 @@ class Conversion:
         return (yield from read_stored(self._view, [notes], [key], self._timeout_s)).items[0] is not None
 
     def _read(self, place: Place) -> Script[tuple[Item | None, int]]:
-        found = yield from read_stored(self._view, [self._timeline], [item_key(*place)], self._timeout_s)
-        return found.items[0], found.versions[0]
+        return read_item(self._view, self._timeline, item_key(*place), self._timeout_s)
 
     def _delete(self, places: Sequence[Place], version: int) -> Script[bool]:
         return delete_unchanged(self._view, self._timeline, places, version, self._timeout_s)

@@ -32,7 +32,6 @@ from ..keys import (
     MAX_TIMESTAMP,
     bucket_of,
     bucket_prefix,
-    decode_token,
     item_key,
     main_timeline,
     parts_table,
@@ -47,7 +46,8 @@ from ..scripting.view import View
 from ..timelines.fences import NO_ITEM_KEY, new_fence_id
 from ..timelines.heads import MANIFEST_TIMESTAMP, Head, head_of
 from ..timelines.packed_items import Item
-from ..transport.single_calls import read_stored, write_one
+from ..transport.records import Scan, update
+from ..transport.single_calls import read_item, read_stored, write_one
 from ..transport.spans import TimelineSpan, read_span
 from ..transport.write_requests import WriteRequest, wipe_of
 from .manifests import UNKNOWN_PLACE, Manifest, Stage, UploadedValue, decode_manifest, note_of_pop
@@ -160,9 +160,8 @@ class Collector:
         return sum(dead) + sum(one.parts for one in manifests if not one.values)
 
     def _collect_timeline(self, timeline: bytes, now_us: int) -> Script[None]:
-        span = TimelineSpan(timeline, b"", _FIRST_PART)
-        while True:
-            page = yield from read_span(self._view, span, _PAGE_ITEMS, self._timeout_s)
+        scan = Scan(self._view, TimelineSpan(timeline, b"", _FIRST_PART), _PAGE_ITEMS, self._timeout_s)
+        while page := (yield from scan.next_page()):
             stopped = []
             for item in page.items:
                 manifest = decode_manifest(item.value)
@@ -176,15 +175,13 @@ class Collector:
                 else:
                     self._unfinished.append(_Unfinished(timeline, item))
             yield from self._collect_stopped(timeline, stopped)
-            if page.next is None:
-                return
-            span = span.beyond(decode_token(page.next))
 
     # ------------------------------------------------------------ uploads without a writer
 
     def _stop(self, timeline: bytes, seen: Item) -> Script[list[Manifest]]:
         """Stop an upload, unless it has moved since its manifest was `seen`. Return that, if no writer can go on."""
-        while True:
+
+        def attempt() -> Script[list[Manifest]]:
             item, version = yield from self._reread(timeline, seen)
             if item is None:
                 return []
@@ -192,11 +189,10 @@ class Collector:
             if item != seen:
                 return [] if manifest.is_under_way else [manifest]
             manifest = replace(manifest, stage=Stage.ABANDONED if manifest.stage == Stage.OPEN else Stage.CLOSED)
-            try:
-                yield from self._fence(replace(manifest.put(timeline), if_version=version, by_item=True))
-            except VersionConflict:
-                continue
+            yield from self._fence(replace(manifest.put(timeline), if_version=version, by_item=True))
             return [manifest]
+
+        return update(self._view, attempt)
 
     def _end_commit(self, main: bytes, manifest: Manifest) -> Script[None]:
         """Make sure that no head of a closed upload is still on its way."""
@@ -215,15 +211,13 @@ class Collector:
     def _locate(self, main: bytes, manifest: Manifest) -> Script[Manifest]:
         """Search the timeline for the appended items of an upload. Those that it lacks keep `UNKNOWN_PLACE`."""
         keys = {value.first: value.key for value in manifest.values if value.has_place}
-        span = TimelineSpan(main, b"", b"")
+        scan = Scan(self._view, TimelineSpan(main, b"", b""), _PAGE_ITEMS, self._timeout_s)
         while len(keys) < len(manifest.values):
-            page = yield from read_span(self._view, span, _PAGE_ITEMS, self._timeout_s)
+            if (page := (yield from scan.next_page())) is None:
+                break
             for item in page.items:
                 if (head := head_of(item.value)) is not None and head.upload == manifest.upload:
                     keys[head.first] = item_key(item.timestamp, item.id)
-            if page.next is None:
-                break
-            span = span.beyond(decode_token(page.next))
         values = tuple(value._replace(key=keys.get(value.first, UNKNOWN_PLACE)) for value in manifest.values)
         return replace(manifest, values=values)
 
@@ -232,8 +226,7 @@ class Collector:
         yield from write_one(self._view, request, self._timeout_s, any_time=True)
 
     def _reread(self, timeline: bytes, item: Item) -> Script[tuple[Item | None, int]]:
-        found = yield from read_stored(self._view, [timeline], [item_key(item.timestamp, item.id)], self._timeout_s)
-        return found.items[0], found.versions[0]
+        return read_item(self._view, timeline, item_key(item.timestamp, item.id), self._timeout_s)
 
     # ------------------------------------------------------------ parts without a head
 

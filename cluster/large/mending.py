@@ -15,25 +15,22 @@ The collector does the rest: it keeps the values of a closed manifest whose head
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Set
-from contextlib import suppress
+from functools import partial
 from itertools import groupby
 
 from msgspec.structs import replace
 
-from ..errors import VersionConflict
 from ..keys import item_key, parts_timeline, timestamp_floor
 from ..messages import DELETE
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..timelines.fences import NO_ITEM_KEY, new_fence_id
 from ..timelines.heads import MANIFEST_TIMESTAMP, UPLOAD_ID_BYTES, Head, head_of
-from ..timelines.packed_items import Item
-from ..transport.single_calls import read_stored, write_one
-from ..transport.spans import TimelineSpan, scan
+from ..transport.records import Scan, update
+from ..transport.single_calls import read_item, write_one
+from ..transport.spans import TimelineSpan
 from ..transport.write_requests import WriteRequest
 from .manifests import UNKNOWN_PLACE, Manifest, Stage, UploadedValue, decode_manifest
-
-_PAGE_ITEMS = 1_000
 
 _Heads = Mapping[bytes, Head]  # by the keys of their items
 
@@ -54,7 +51,7 @@ def mend_large_values(view: View, timeline: bytes, on_lost: Callable[[bytes], No
         missing = Manifest(upload, timestamp, Stage.CLOSED, parts=0)
         its_heads, found = heads_by_upload.get(upload, {}), manifests.get(upload, missing)
         if _mended(found, its_heads, numbers) != found:
-            yield from _close(view, parts_timeline(timeline), missing, its_heads, numbers)
+            yield from update(view, partial(_close, view, parts_timeline(timeline), missing, its_heads, numbers))
         may_commit |= found.stage in (Stage.OPEN, Stage.SEALED, Stage.CLOSED)
     if may_commit:
         fence = WriteRequest(timeline, bytes((DELETE,)), [NO_ITEM_KEY], [b""], request_id=new_fence_id(view.random))
@@ -65,18 +62,16 @@ def mend_large_values(view: View, timeline: bytes, on_lost: Callable[[bytes], No
     for key, head in heads.items():
         _, numbers = parts.get(head.upload, (0, set()))
         is_whole = numbers.issuperset(range(head.first, head.first + head.parts))
-        if not is_whole and (yield from _delete_head(view, timeline, key, head)):
+        if not is_whole and (yield from update(view, partial(_delete_head, view, timeline, key, head))):
             on_lost(key)
 
 
 def _read_heads(view: View, timeline: bytes) -> Script[_Heads]:
-    heads = {}
-
-    def take(item: Item) -> None:
-        if (head := head_of(item.value)) is not None:
-            heads[item_key(item.timestamp, item.id)] = head
-
-    yield from scan(view, TimelineSpan(timeline, b"", b""), _PAGE_ITEMS, take)
+    heads, scan = dict[bytes, Head](), Scan(view, TimelineSpan(timeline, b"", b""))
+    while page := (yield from scan.next_page()):
+        for item in page.items:
+            if (head := head_of(item.value)) is not None:
+                heads[item_key(item.timestamp, item.id)] = head
     return heads
 
 
@@ -86,15 +81,14 @@ def _read_uploads(
     """Return by upload its manifest; and the timestamp and the numbers of its parts."""
     manifests: dict[bytes, Manifest] = {}
     parts: dict[bytes, tuple[int, set[int]]] = {}
-
-    def take(item: Item) -> None:
-        if item.timestamp > MANIFEST_TIMESTAMP:
-            _, numbers = parts.setdefault(item.id[:UPLOAD_ID_BYTES], (item.timestamp, set()))
-            numbers.add(int.from_bytes(item.id[UPLOAD_ID_BYTES:]))
-        elif (manifest := decode_manifest(item.value)).stage != Stage.POPPED:
-            manifests[manifest.upload] = manifest
-
-    yield from scan(view, TimelineSpan(timeline, timestamp_floor(MANIFEST_TIMESTAMP), b""), _PAGE_ITEMS, take)
+    scan = Scan(view, TimelineSpan(timeline, timestamp_floor(MANIFEST_TIMESTAMP), b""))
+    while page := (yield from scan.next_page()):
+        for item in page.items:
+            if item.timestamp > MANIFEST_TIMESTAMP:
+                _, numbers = parts.setdefault(item.id[:UPLOAD_ID_BYTES], (item.timestamp, set()))
+                numbers.add(int.from_bytes(item.id[UPLOAD_ID_BYTES:]))
+            elif (manifest := decode_manifest(item.value)).stage != Stage.POPPED:
+                manifests[manifest.upload] = manifest
     return manifests, parts
 
 
@@ -121,24 +115,17 @@ def _mended(manifest: Manifest, heads: _Heads, numbers: Set[int]) -> Manifest:
 
 def _close(view: View, timeline: bytes, missing: Manifest, heads: _Heads, numbers: Set[int]) -> Script[None]:
     """Replace a manifest by its mended form, as a fence. `missing`: stands for it if it is not there."""
-    while True:  # a round is lost only to a step of the upload, or of a collector
-        found = yield from read_stored(view, [timeline], [missing.key], view.settings.timeout_s)
-        (item,) = found.items
-        request = _mended(missing if item is None else decode_manifest(item.value), heads, numbers).put(timeline)
-        request = replace(request, if_version=found.versions[0], by_item=True, request_id=new_fence_id(view.random))
-        with suppress(VersionConflict):
-            yield from write_one(view, request, view.settings.timeout_s, any_time=True)
-            return
+    item, version = yield from read_item(view, timeline, missing.key, view.settings.timeout_s)
+    request = _mended(missing if item is None else decode_manifest(item.value), heads, numbers).put(timeline)
+    request = replace(request, if_version=version, by_item=True, request_id=new_fence_id(view.random))
+    yield from write_one(view, request, view.settings.timeout_s, any_time=True)
 
 
 def _delete_head(view: View, timeline: bytes, key: bytes, head: Head) -> Script[bool]:
     """Delete an item if it still has this head. Return whether it had."""
-    while True:
-        found = yield from read_stored(view, [timeline], [key], view.settings.timeout_s)
-        (item,) = found.items
-        if item is None or head_of(item.value) != head:
-            return False
-        request = WriteRequest(timeline, bytes((DELETE,)), [key], [b""], found.versions[0], by_item=True)
-        with suppress(VersionConflict):
-            yield from write_one(view, request, view.settings.timeout_s)
-            return True
+    item, version = yield from read_item(view, timeline, key, view.settings.timeout_s)
+    if item is None or head_of(item.value) != head:
+        return False
+    request = WriteRequest(timeline, bytes((DELETE,)), [key], [b""], version, by_item=True)
+    yield from write_one(view, request, view.settings.timeout_s)
+    return True

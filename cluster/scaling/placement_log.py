@@ -8,7 +8,7 @@ moves itself.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import count
 from operator import attrgetter
 
@@ -26,6 +26,7 @@ from ..scripting.view import View
 from ..timelines.internal import Internal
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import WriteRequest, read_items, write
+from ..transport.records import update
 
 TIMEOUT_S = 30.0
 SEAL_POLL_S = 0.02
@@ -106,13 +107,15 @@ def catch_up_with_nodes(view: View) -> Script[None]:
         states.append(answer.growth)
     # A state that only lists new groups is the Router's own, and never in the log.
     logged = [state for state in states if state is not None and (state.done or state.is_under_way)]
-    latest = max(logged, key=attrgetter("version"), default=None)
-    while latest is not None:
+
+    def attempt(latest: Rebalancing) -> Script[None]:
         last, version = yield from read_rebalancing(view)
-        if (last is not None and last.version >= latest.version) or (
-            yield from write_rebalancing(view, latest, version)
-        ):
-            return
+        is_lost = last is None or last.version < latest.version
+        if is_lost and not (yield from write_rebalancing(view, latest, version)):
+            raise VersionConflict("the placement log has changed")
+
+    if logged:
+        yield from update(view, partial(attempt, max(logged, key=attrgetter("version"))))
 
 
 # ---------------------------------------------------------------- changes

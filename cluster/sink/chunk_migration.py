@@ -9,12 +9,13 @@ from __future__ import annotations
 from contextlib import suppress
 
 from ..errors import TimeTierError, Unavailable, VersionConflict
-from ..keys import bucket_of, decode_token, item_key
-from ..large.chunk_conversion import ABANDONED_S, PAGE_ITEMS, Conversion, delete_unchanged
+from ..keys import bucket_of, item_key
+from ..large.chunk_conversion import ABANDONED_S, Conversion, delete_unchanged
 from ..large.chunk_notes import ANNOUNCED, flag_timeline, notes_timeline
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..timelines.packed_items import Item
+from ..transport.records import Scan
 from ..transport.single_calls import read_stored, write_one
 from ..transport.spans import TimelineSpan, read_span
 from ..transport.write_requests import wipe_of
@@ -73,10 +74,9 @@ def _migrate_noted(run: SinkRun, purge: bool) -> Script[None]:
     if not (yield from current_versions(view, [notes], run.settings))[notes]:
         run.has_no_chunks = True  # any note that comes after this look is flagged
         return
-    span = whole = TimelineSpan(notes, b"", b"", oldest=True)
-    failures, has_deleted = 0, False
-    while True:
-        page = yield from read_span(view, span, PAGE_ITEMS, timeout_s)
+    whole = TimelineSpan(notes, b"", b"", oldest=True)
+    scan, failures, has_deleted = Scan(view, whole, timeout_s=timeout_s), 0, False
+    while page := (yield from scan.next_page()):
         for note in page.items:
             try:
                 has_deleted |= yield from _follow_note(run, note, purge)
@@ -86,9 +86,6 @@ def _migrate_noted(run: SinkRun, purge: bool) -> Script[None]:
                 if failures == _MAX_FAILURES:
                     raise
                 _report(run, error)
-        if page.next is None:
-            break
-        span = span.beyond(decode_token(page.next) + b"\x00")
     if has_deleted:  # internal timelines don't sink, so only a wipe removes their tombstones
         left = yield from read_span(view, whole, 1, timeout_s)
         if not left.items and left.next is None:

@@ -34,7 +34,6 @@ so no two attempts have the same, and whoever comes later has a greater one.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -43,10 +42,11 @@ from ..blocks.erasure_rounds import RECORD_KEY, ErasureRounds, run_timeline
 from ..errors import OutcomeUnknown, ProtocolError, TimeTierError, Unavailable, VersionConflict
 from ..keys import item_key
 from ..messages import DELETE, PUT
-from ..scripting.effects import Script, Sleep
+from ..scripting.effects import Script
 from ..scripting.view import View
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import WriteRequest, read_items, write
+from ..transport.records import update
 from ..transport.single_calls import read_version, write_one
 from .settings import SinkSettings
 from .storage_calls import current_versions
@@ -56,7 +56,7 @@ RUNNING, CLEAN, UNCLEAN = "running", "clean", "unclean"
 MAX_UNCLEAN = 64
 MAX_LOST = 4_096
 MAX_SMALL = 4_096
-_ATTEMPTS = 5
+_WRITE_TIMEOUTS = 4  # that an update of the record may take, since an unknown outcome uses up a whole one
 _SECTIONS_AT_ONCE = 8  # each may have a MiB
 
 
@@ -333,23 +333,17 @@ class Epoch:
 
     def _take(self) -> Script[None]:
         tried: set[str] = set()  # one for each attempt: after an unknown outcome another run may have followed
-        failures = 0
-        while failures < _ATTEMPTS:
+
+        def attempt() -> Script[None]:
             last, version = yield from self._read()
             if last.prefix in tried:
                 self.record, self._version = last, version
                 return
             prefix = f"{self._run}-{self._view.random.randbytes(4).hex()}"
             tried.add(prefix)
-            record = self._successor(last, prefix, version)
-            outcome = yield from self._put({self._key: record}, version)
-            if isinstance(outcome, int):
-                self.record, self._version = record, outcome
-                return
-            if not isinstance(outcome, VersionConflict | OutcomeUnknown):
-                raise Unavailable(f"the run can't take an epoch: {outcome.message}")
-            failures += yield from self._counts_as_failure(outcome)
-        raise Unavailable("the run can't take an epoch: other runs keep starting")
+            yield from self._swap(self._successor(last, prefix, version), {}, version, "the run can't take an epoch")
+
+        return update(self._view, attempt, _WRITE_TIMEOUTS * self._settings.write_timeout_s)
 
     def _successor(self, last: RunRecord, prefix: str, version: int) -> RunRecord:
         record = last.following(self._run, prefix, self._now_us)
@@ -382,24 +376,28 @@ class Epoch:
         yield from self._write(changes, {})
 
     def _write(self, changes: Mapping[str, Any], sections: Mapping[bytes, RunRecord | None]) -> Script[None]:
-        record = msgspec.structs.replace(self.record, **changes).bounded()
-        failures = 0
-        while failures < _ATTEMPTS:
-            outcome = yield from self._put({self._key: record, **sections}, self._version)
-            if isinstance(outcome, int):
-                self.record, self._version = record, outcome
-                return
-            if not isinstance(outcome, VersionConflict | OutcomeUnknown):
-                raise Unavailable(f"the record of the run can't be written: {outcome.message}")
-            failures += yield from self._counts_as_failure(outcome)
-            yield from self._reload()
-            if self.record == record and (changes or not sections):  # else it tells nothing about the sections
-                return
-        raise Unavailable("the record of the run can't be written: the outcome of the write is unknown")
+        record, is_repeated = msgspec.structs.replace(self.record, **changes).bounded(), False
 
-    def _counts_as_failure(self, outcome: VersionConflict | OutcomeUnknown) -> Script[bool]:
-        yield from ()
-        return True
+        def attempt() -> Script[None]:
+            nonlocal is_repeated
+            if is_repeated:
+                yield from self._reload()
+                if self.record == record and (changes or not sections):  # else it tells nothing about the sections
+                    return
+            is_repeated = True
+            yield from self._swap(record, sections, self._version, "the record of the run can't be written")
+
+        return update(self._view, attempt, _WRITE_TIMEOUTS * self._settings.write_timeout_s)
+
+    def _swap(
+        self, record: RunRecord, sections: Mapping[bytes, RunRecord | None], version: int, failure: str
+    ) -> Script[None]:
+        """Replace a version. An unknown outcome counts as a conflict, since the next attempt recognises its write."""
+        outcome = yield from self._put({self._key: record, **sections}, version)
+        if isinstance(outcome, TimeTierError):
+            kind = VersionConflict if isinstance(outcome, VersionConflict | OutcomeUnknown) else Unavailable
+            raise kind(f"{failure}: {outcome.message}")
+        self.record, self._version = record, outcome
 
     def _read(self) -> Script[tuple[RunRecord, int]]:
         return read_record(self._view, self._settings)
@@ -431,7 +429,6 @@ class ShareEpoch(Epoch):
         self._key = section_key(group)
         self._head = head
         self._attempt = head.epoch, attempt
-        self._conflicts = 0
 
     @property
     def is_first(self) -> bool:
@@ -450,14 +447,6 @@ class ShareEpoch(Epoch):
         if head.state != RUNNING:
             raise Fenced(f"fenced: run {head.run} has ended")
         return section, version
-
-    def _counts_as_failure(self, outcome: VersionConflict | OutcomeUnknown) -> Script[bool]:
-        """A conflict means that another share has written its section, and is no reason to give up."""
-        if isinstance(outcome, OutcomeUnknown):
-            return True
-        self._conflicts += 1
-        yield Sleep(self._view.back_off_s(self._conflicts % _ATTEMPTS))
-        return False
 
 
 def compare_all_next(view: View, settings: SinkSettings, now_us: int, chunk_search: int = 0) -> Script[None]:
@@ -483,11 +472,12 @@ def begin_anew(view: View, settings: SinkSettings, now_us: int) -> Script[None]:
     None of its verdicts on files is kept, and its epoch fences all earlier runs. Raises Unavailable.
     """
     timeline = run_timeline(view.routing.topology.buckets)
-    while True:  # a round is lost only to a write of a run
+
+    def attempt() -> Script[None]:
         version = yield from read_version(view, timeline, settings.write_timeout_s)
         # Each epoch has taken a version of its own, and no version is given twice. So no cold node knows a later epoch.
         record = RunRecord(epoch=version + 1, overflowed=True, leaks=Leaks(doubt_us=now_us))
         request = WriteRequest(timeline, bytes((PUT,)), [RECORD_KEY], [msgspec.json.encode(record)], if_version=version)
-        with suppress(VersionConflict):
-            yield from write_one(view, request, settings.write_timeout_s)
-            return
+        yield from write_one(view, request, settings.write_timeout_s)
+
+    return update(view, attempt)

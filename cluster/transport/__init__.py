@@ -5,7 +5,7 @@
 `probes.py` and `topology_poller.py` keep the client's view of the cluster current in the background.
 
 On top of that, `single_calls.py`, `spans.py` and `current_versions.py` are the reads and writes that scripts make, and
-`keyed_writes.py` adds idempotency keys, made from `request_contents.py`. `further_items.py` and `work_attempts.py` have
-the rules of a `work.key`. `table_unit.py` checks the times in requests. `pages.py` and `changes.py` have
-the results.
+`records.py` has their loops: compare-and-swap, and paging. `keyed_writes.py` adds idempotency keys, made from
+`request_contents.py`. `further_items.py` and `work_attempts.py` have the rules of a `work.key`. `table_unit.py` checks
+the times in requests. `pages.py` and `changes.py` have the results.
 """

@@ -9,6 +9,7 @@ from ..keys import MIN_TIMESTAMP, item_key, timestamp_floor
 from ..messages import PUT
 from ..scripting.effects import Script
 from ..scripting.view import View
+from ..timelines.packed_items import Item
 from .read_requests import ItemResults, PageResults, ReadQueries
 from .reads_and_writes import read_items, read_pages, write
 from .write_requests import WriteRequest
@@ -49,6 +50,12 @@ def read_stored(view: View, timelines: list[bytes], keys: list[bytes], timeout_s
     if found.errors:
         raise found.errors[min(found.errors)]
     return found
+
+
+def read_item(view: View, timeline: bytes, key: bytes, timeout_s: float) -> Script[tuple[Item | None, int]]:
+    """Return one item as it is stored, and the version of its timeline."""
+    found = yield from read_stored(view, [timeline], [key], timeout_s)
+    return found.items[0], found.versions[0]
 
 
 def read_stored_pages(view: View, queries: ReadQueries, timeout_s: float) -> Script[PageResults]:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
 from ..errors import TimeTierError
-from ..keys import decode_token, encode_token, item_key
+from ..keys import encode_token, item_key
 from ..messages import (
     ITEM_COLUMNS,
     OK,
@@ -98,17 +98,6 @@ def page_of(span: TimelineSpan, first: SpanPart) -> Page:
     """Return the first part of a span as a page, however short."""
     items = first.items if span.oldest else first.items[::-1]
     return Page(items, first.version, _token(items, span.beyond(first.end)) if first.end else None)
-
-
-def scan(view: View, span: TimelineSpan, page_items: int, take: Callable[[Item], None]) -> Script[None]:
-    """Pass on the items of a span, a page at a time: together they may not fit in memory."""
-    while True:
-        page = yield from read_span(view, span, page_items, view.settings.timeout_s)
-        for item in page.items:
-            take(item)
-        if page.next is None:
-            return
-        span = span.beyond(decode_token(page.next) + (b"\x00" if span.oldest else b""))
 
 
 def read_span(

@@ -24,7 +24,8 @@ from ...scripting.drive import drive
 from ...timelines.deleted_spans import span_key
 from ...timelines.internal import Internal
 from ...timelines.revocation_rows import INSTANT, RevocationRow
-from ...transport.spans import TimelineSpan, read_span
+from ...transport.records import Scan
+from ...transport.spans import TimelineSpan
 from ...transport.write_requests import WriteRequest
 from ..schema.types import MAX_TOKEN_LIFE_S
 
@@ -77,14 +78,10 @@ class Revocations:
 
     async def catch_up(self) -> None:
         """Read the new rows, oldest first. If rows are trimmed meanwhile, this order still finds their floor."""
-        view = self._store.view
-        while True:
-            span = TimelineSpan(self._timeline, self._end, b"", oldest=True)
-            page = await drive(read_span(view, span, _PAGE, view.settings.timeout_s), self._store.carrier)
+        scan = Scan(self._store.view, TimelineSpan(self._timeline, self._end, b"", oldest=True), _PAGE)
+        while page := await drive(scan.next_page(), self._store.carrier):
             for item in page.items:
                 self._add(item)
-            if page.next is None:
-                return
 
     async def revoke(self, subject: str, key: IdempotencyKey | None = None) -> None:
         """Revoke all current tokens of a subject, after trimming old rows from the log."""

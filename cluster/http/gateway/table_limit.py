@@ -13,15 +13,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+from functools import partial
 from typing import TYPE_CHECKING
 
 from ...catalog.table_listing import table_names
 from ...errors import OutcomeUnknown, TimeTierError, TooLarge, Unavailable, VersionConflict
-from ...keys import MAX_BATCH_ITEMS, decode_token, item_key
+from ...keys import MAX_BATCH_ITEMS, item_key
 from ...messages import DELETE, PUT
 from ...scripting.drive import drive
 from ...timelines.internal import Internal
+from ...transport.records import Scan
+from ...transport.spans import TimelineSpan
 from ...transport.write_requests import WriteRequest
+from .async_update import update
 
 if TYPE_CHECKING:
     from ...client.store import AsyncStore
@@ -30,7 +34,6 @@ if TYPE_CHECKING:
 SUFFIX = b"97686"
 RESERVATION_GRACE_S = 60.0  # a name without data stays reserved this long, since its first write may be in flight
 CACHE_TTL_S = 5.0  # for the cached reservations and the cached list of tables
-_PAGE = 1_000
 
 
 class TableLimit:
@@ -53,7 +56,7 @@ class TableLimit:
         now = view.now()
         if name not in self._reserved:
             async with self._lock:
-                await self._reserve(name, now)
+                await update(view, partial(self._reserve, name, now), view.settings.timeout_s)
         elif now - self._read_at > CACHE_TTL_S and (self._renewal is None or self._renewal.done()):
             self._renewal = asyncio.create_task(self._renew())
 
@@ -70,24 +73,26 @@ class TableLimit:
         """Reserve a name. Reads that began after `asked_at` are reused, so concurrent requests share them."""
         if name not in self._reserved and self._read_at <= asked_at:
             await self._read()
-        while name not in self._reserved:
-            # If a storage group is down, the reservations alone still limit the number of tables.
-            with contextlib.suppress(Unavailable):
-                await self._list_since(asked_at - CACHE_TTL_S)
-            if not self._has_room(name):
-                await self._list_since(asked_at)
-            if not self._has_room(name):
-                raise TooLarge(
-                    f"table {name!r} would be new, and the cluster may have {self._limit} that are not configured: "
-                    "drop one, configure this one, or raise gateway.max_tables",
-                    limit=self._limit,
-                )
-            try:
-                await self._write(name, self._unused())
-            except VersionConflict:  # another gateway has reserved a name
-                await self._read()
-            except OutcomeUnknown as error:  # only the reservation is in doubt; the caller's write was not sent
-                raise Unavailable(f"the name of table {name!r} can't be reserved", retry_after_s=1.0) from error
+        if name in self._reserved:
+            return
+        # If a storage group is down, the reservations alone still limit the number of tables.
+        with contextlib.suppress(Unavailable):
+            await self._list_since(asked_at - CACHE_TTL_S)
+        if not self._has_room(name):
+            await self._list_since(asked_at)
+        if not self._has_room(name):
+            raise TooLarge(
+                f"table {name!r} would be new, and the cluster may have {self._limit} that are not configured: "
+                "drop one, configure this one, or raise gateway.max_tables",
+                limit=self._limit,
+            )
+        try:
+            await self._write(name, self._unused())
+        except VersionConflict:  # another gateway has reserved a name, so the next attempt has to read
+            self._read_at = -math.inf
+            raise
+        except OutcomeUnknown as error:  # only the reservation is in doubt; the caller's write was not sent
+            raise Unavailable(f"the name of table {name!r} can't be reserved", retry_after_s=1.0) from error
 
     def _has_room(self, name: str) -> bool:
         counted = self._with_data | (self._reserved.keys() - self._unused())
@@ -122,11 +127,8 @@ class TableLimit:
 
     async def _read(self) -> None:
         began = self._store.view.now()
-        first = page = await self._store.read_page(self._timeline, b"", 1)
-        if first.version != self._version:
-            items = list(page.items)
-            while page.next is not None:
-                page = await self._store.read_page(self._timeline, decode_token(page.next), _PAGE)
-                items += page.items
-            self._version, self._reserved = first.version, {one.id.decode(): one.written_us / 1e6 for one in items}
+        if (await self._store.read_page(self._timeline, b"", 1)).version != self._version:
+            scan = Scan(self._store.view, TimelineSpan(self._timeline, b"", b""), own=True)
+            items = await drive(scan.all_items(), self._store.carrier)
+            self._version, self._reserved = scan.version, {one.id.decode(): one.written_us / 1e6 for one in items}
         self._read_at = began

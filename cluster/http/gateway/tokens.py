@@ -17,15 +17,15 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ...client import arguments
-from ...errors import InvalidRequest, TooLarge, Unavailable, VersionConflict
-from ...keys import decode_token, owner_bytes, table_bytes
+from ...errors import InvalidRequest, TooLarge
+from ...keys import owner_bytes, table_bytes
 from ...scripting.drive import drive
 from ...timelines.internal import INTERNAL_TABLE, Internal
 from ...timelines.packed_items import Item
 from ...timelines.times import MICROSECONDS
-from ...transport.pages import Page, to_pages
-from ...transport.read_requests import ReadQueries
-from ...transport.single_calls import read_stored_pages
+from ...transport.records import Scan
+from ...transport.spans import TimelineSpan
+from .async_update import update
 from .revocations import Revocations
 from .rights import ALL_TABLES, Rights, check_prefix, check_subject
 from .subject_rates import SubjectRates
@@ -40,7 +40,6 @@ TOKEN = re.compile(r"tt_[A-Za-z0-9_-]{43}")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@:-]{0,63}")
 _TABLE, _OWNER = INTERNAL_TABLE, Internal.TOKENS.owner
 _PAGE = 1_000
-_ATTEMPTS = 50  # each conflict means that another call has succeeded
 
 
 def digest_of(token: str) -> bytes:
@@ -58,7 +57,8 @@ async def create_token(store: AsyncStore, rights: Rights) -> str:
     key = secrets.token_bytes(32) if "issue" in rights.verbs else b""
     stored = msgspec.structs.replace(rights, digest=digest_of(token), created=time.time(), signing_key=key)
     value = msgspec.json.encode(stored)
-    for _ in range(_ATTEMPTS):
+
+    async def attempt() -> None:
         version, items = await _read_all(store)
         expired = [item for item in items if (one := _decoded(item)) and one.has_expired(stored.created)]
         names = {item.id for item in items} - {item.id for item in expired}
@@ -67,20 +67,18 @@ async def create_token(store: AsyncStore, rights: Rights) -> str:
         if len(names) >= MAX_TOKENS:
             raise TooLarge(f"there are {MAX_TOKENS} tokens, which is the limit: revoke some", limit=MAX_TOKENS)
         buckets = store.view.routing.topology.buckets
-        try:
-            if expired:
-                for parent in map(_decoded, expired):
-                    if parent is not None and parent.signing_key:
-                        await _remove_subjects(store, parent)
-                keys = [(_OWNER, 0, item.id) for item in expired]
-                (request,) = arguments.delete_requests(_TABLE, buckets, keys).conditional(version)
-                version = await store.write_one(request)
-            put = arguments.put_request(_TABLE, buckets, (_OWNER, 0, value, rights.name), version, MICROSECONDS)
-            await store.write_one(put)
-        except VersionConflict:
-            continue
-        return token
-    raise Unavailable("other calls keep changing the tokens: try again")
+        if expired:
+            for parent in map(_decoded, expired):
+                if parent is not None and parent.signing_key:
+                    await _remove_subjects(store, parent)
+            keys = [(_OWNER, 0, item.id) for item in expired]
+            (request,) = arguments.delete_requests(_TABLE, buckets, keys).conditional(version)
+            version = await store.write_one(request)
+        put = arguments.put_request(_TABLE, buckets, (_OWNER, 0, value, rights.name), version, MICROSECONDS)
+        await store.write_one(put)
+
+    await update(store.view, attempt)
+    return token
 
 
 async def rotate_token(
@@ -91,20 +89,17 @@ async def rotate_token(
     All earlier secrets end within `grace_s`. `expires`: the token's new end, if it is to change. Raises InvalidRequest
     if there is no such token or it has expired, ConfigError, TooLarge, and the errors of a write.
     """
-    topology = store.view.routing.topology
     token = _new_secret()
-    for _ in range(_ATTEMPTS):
+
+    async def attempt() -> Rights:
         version, item = await _find(store, name)
         rotated = _rotated(_decoded(item), name, digest_of(token), grace_s, expires)
-        value = msgspec.json.encode(rotated)
-        try:  # conditional, or it could bring back a token that is revoked meanwhile
-            await store.write_one(
-                arguments.put_request(_TABLE, topology.buckets, (_OWNER, 0, value, name), version, MICROSECONDS)
-            )
-        except VersionConflict:
-            continue
-        return rotated, token
-    raise Unavailable("other calls keep changing the tokens: try again")
+        row = _OWNER, 0, msgspec.json.encode(rotated), name
+        # Conditional, or it could bring back a token that is revoked meanwhile.
+        await store.write_one(arguments.put_request(_TABLE, store.buckets, row, version, MICROSECONDS))
+        return rotated
+
+    return await update(store.view, attempt), token
 
 
 async def revoke_token(store: AsyncStore, name: str) -> None:
@@ -144,7 +139,9 @@ async def read_tokens(store: AsyncStore) -> tuple[int, list[Rights]]:
 
 async def read_version(store: AsyncStore) -> int:
     """Return the version of the timeline. Raises Unavailable."""
-    return (await _read_page(store, b"", 1)).version
+    scan = _scan(store, 1)
+    await drive(scan.next_page(), store.carrier)
+    return scan.version
 
 
 def _new_secret() -> str:
@@ -215,20 +212,14 @@ def _decoded(item: Item) -> Rights | None:
 
 
 async def _read_all(store: AsyncStore) -> tuple[int, list[Item]]:
-    first = page = await _read_page(store, b"", _PAGE)
-    items = list(page.items)
-    while page.next is not None:
-        page = await _read_page(store, decode_token(page.next), _PAGE)
-        items += page.items
-    return first.version, items
+    scan = _scan(store, _PAGE)
+    items = await drive(scan.all_items(), store.carrier)
+    return scan.version, items
 
 
-async def _read_page(store: AsyncStore, bound: bytes, limit: int) -> Page:
-    """Read a page directly, bypassing the store's request queues (lanes), which are long on a busy gateway."""
-    view = store.view
-    queries = ReadQueries([tokens_timeline(view.routing.topology.buckets)], [bound], [limit])
-    pages = await drive(read_stored_pages(view, queries, view.settings.timeout_s), store.carrier)
-    return to_pages(pages)[0]
+def _scan(store: AsyncStore, page_items: int) -> Scan:
+    """It reads directly, bypassing the store's request queues (lanes), which are long on a busy gateway."""
+    return Scan(store.view, TimelineSpan(tokens_timeline(store.buckets), b"", b""), page_items, own=True)
 
 
 async def _remove_subjects(store: AsyncStore, parent: Rights) -> None:
