@@ -14,8 +14,9 @@ import asyncio
 import os
 import random
 import ssl
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from functools import partial
 from io import BytesIO
 from typing import Literal, NamedTuple, TypeVar, cast
 
@@ -95,6 +96,20 @@ def _bearer(token: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {token}"}
 
 
+def _key_headers(key: IdempotencyKey | None) -> dict[str, str]:
+    """Return the headers by which the attempts of a write are recognised. Without a `key` it gets a random one."""
+    if key is None:
+        return {KEY_HEADER: os.urandom(16).hex()}
+    headers = {KEY_HEADER: format_key(key)}
+    if key.digest:
+        headers[DIGEST_HEADER] = key.digest.hex()
+    if key.origin:
+        headers[ORIGIN_HEADER] = key.origin.hex()
+    if key.whole is not None:
+        headers[WHOLE_HEADER] = f"{format_key(key.whole)};{key.turn}"
+    return headers
+
+
 def _is_worth_a_retry(result: object) -> bool:
     return bool(getattr(result, "retry_after_s", None)) and not getattr(result, "group", "")
 
@@ -155,15 +170,21 @@ class GatewayClient:
         if if_absent:
             headers["If-None-Match"] = "*"
         if effect != "read":
-            headers[KEY_HEADER] = os.urandom(16).hex() if key is None else format_key(key)
-            if key is not None and key.digest:
-                headers[DIGEST_HEADER] = key.digest.hex()
-            if key is not None and key.origin:
-                headers[ORIGIN_HEADER] = key.origin.hex()
-            if key is not None and key.whole is not None:
-                headers[WHOLE_HEADER] = f"{format_key(key.whole)};{key.turn}"
+            headers |= _key_headers(key)
         unseen_bytes = min(length_of_body(data), _SOCKET_BUFFER_BYTES)
         wait_s = None if effect == "drop" else RESPONSE_TIMEOUT_S + unseen_bytes / _SLOWEST_BYTES_PER_S
+        attempt = partial(self.attempt, method, path, result, headers, data, wait_s, key)
+        return await self._retry(attempt, waits_s, effect != "read", if_version, key)
+
+    async def _retry(
+        self,
+        attempt: Callable[[], Awaitable[T]],
+        waits_s: float,
+        is_write: bool,
+        if_version: int,
+        key: IdempotencyKey | None,
+    ) -> T:
+        """Repeat an attempt while that may help. Then raise an error that holds for all attempts."""
         now = asyncio.get_running_loop().time
         deadline, lost, is_in_doubt = now() + waits_s + RETRY_TIMEOUT_S, 0, False
         backoff = Backoff(_MIN_BACKOFF_S, _MAX_BACKOFF_S)
@@ -171,7 +192,7 @@ class GatewayClient:
         async with nullcontext() if waits_s else self._slots:
             while True:
                 try:
-                    return await self.attempt(method, path, result, headers, data, wait_s, key)
+                    return await attempt()
                 except (Unavailable, OutcomeUnknown, Rejected, Corrupt) as failure:
                     error = failure
                 except WriteManyError as failure:
@@ -182,13 +203,13 @@ class GatewayClient:
                         raise _each_after_doubt(failure) if is_in_doubt else failure from None
                     error = first  # all items failed with the same retryable error, as under overload
                 except Exception as failure:  # of the function that gives a token
-                    if is_in_doubt and effect != "read":
+                    if is_in_doubt and is_write:
                         raise after_doubt(Unavailable(f"no token for a retry: {failure!r}")) from failure
                     raise
                 is_lost = isinstance(error, _ResponseLost)
                 lost += is_lost
                 if not isinstance(error, _NotSent | RateLimited):
-                    is_in_doubt |= is_lost or (isinstance(error, Unavailable | OutcomeUnknown) and effect != "read")
+                    is_in_doubt |= is_lost or (isinstance(error, Unavailable | OutcomeUnknown) and is_write)
                 hint_s = error.fields.get("retry_after_s")
                 # The gateway has waited for a group that is down. A retry would hold a slot that other calls need.
                 if hint_s is None or self.closing or error.fields.get("group"):
@@ -198,7 +219,7 @@ class GatewayClient:
                 if now() + pause_s > deadline and not (is_lost and lost == 1):
                     break
                 await asyncio.sleep(pause_s * random.uniform(1.0, 1.25))
-        if is_in_doubt and effect != "read":
+        if is_in_doubt and is_write:
             unknown = after_doubt(error, if_version)
             if isinstance(error, RateLimited):
                 unknown = OutcomeUnknown(unknown.message, retry_after_s=error.retry_after_s)
