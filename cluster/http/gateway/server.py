@@ -61,11 +61,13 @@ class Gateway:
     async def start(self, port: int | None = None) -> int:
         """Listen on `port`, or on the configured port, and return the port number.
 
-        Raises OSError, or ConfigError if the certificate or the installed aiohttp is unusable.
+        Raises OSError, or ConfigError if the certificate, or the installed aiohttp or asyncio, is unusable.
         """
         server = web.Server(self._handle)
         aiohttp_internals.check(server)
         host, certificate = self._config.host, Certificate(self._config)
+        if certificate.context is not None:
+            aiohttp_internals.check_tls(certificate.context)
         address = host, self._config.port if port is None else port
         idle_ticks, buffer_budget = self._config.idle_timeout_s, self._limits.connection_bytes
         self._listener = Listener(
