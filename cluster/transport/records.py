@@ -56,7 +56,7 @@ class Conflicts:
         if not self._count:
             self._deadline = self._view.now() + self._timeout_s
         elif self._view.now() >= self._deadline:
-            message = f"other writers have interfered for {self._timeout_s:g} s: stop them, or try again. {conflict}"
+            message = f"no update has succeeded in {self._timeout_s:g} s: stop other writers, or try again. {conflict}"
             raise Unavailable(message.strip(), retry_after_s=self._view.settings.back_off_max_s) from conflict
         self._count += 1
         return self._view.back_off_s(self._count)
