@@ -240,7 +240,9 @@ def is_link_write(message: Message) -> bool:
     return isinstance(message, Write) and is_system(message.timelines[0])
 
 
-async def answers(carrier: Carrier, effect: list[Call] | Sleep) -> list[Message]:
-    """Return the results of a script's calls."""
-    assert isinstance(effect, list)
+async def answers(carrier: Carrier, effect: list[Call] | Sleep) -> list[Message] | float:
+    """Return the results of a script's calls, or the time after its pause."""
+    if isinstance(effect, Sleep):
+        await asyncio.sleep(effect.seconds)
+        return asyncio.get_running_loop().time()
     return [await carrier.call(call.node, call.message, call.timeout_s) for call in effect]
