@@ -96,6 +96,13 @@ def test_the_index_and_the_navigation_list_every_page() -> None:
     assert pages - set(re.findall(r" (\S+\.md)\n", (ROOT / "mkdocs.yml").read_text())) == set()
 
 
+def test_the_manual_is_short() -> None:
+    """Words as `wc -w` counts them. To make room, move a subject on which no user acts to the internals."""
+    docs = ROOT / "docs"
+    pages = [ROOT / "README.md", *(page for page in docs.rglob("*.md") if not page.is_relative_to(docs / "internals"))]
+    assert sum(len(page.read_text().split()) for page in pages) <= 70_000
+
+
 @each_page
 def test_the_commands_and_options_in_blocks_of_code_exist(page: Path) -> None:
     assert unknown_in_commands(page.read_text()) == []
