@@ -21,7 +21,8 @@ from ..node_names import in_tiers
 from ..placement.rebalancing import Rebalancing, checked_rate, moving_buckets
 from ..placement.routing import Routing
 from ..placement.static_map.map import StaticMap
-from ..scripting.effects import Call, Script, Sleep, reason_of
+from ..scripting.effects import Script, Sleep
+from ..scripting.replicas import Patience, Query
 from ..scripting.view import View
 from ..timelines.internal import Internal
 from ..transport.read_requests import ReadQueries
@@ -100,11 +101,12 @@ def change(view: View, to: Callable[[Rebalancing | None], Rebalancing]) -> Scrip
 def catch_up_with_nodes(view: View) -> Script[None]:
     """Write the latest state that anybody has applied, if the log has lost it. Raises Unavailable, ProtocolError."""
     topology = view.routing.topology
-    nodes, states = in_tiers(topology.node_names(), "storage"), [topology.growth]
-    for node, answer in zip(nodes, (yield [Call(node, AskLives(), TIMEOUT_S) for node in nodes]), strict=True):
-        if not isinstance(answer, Lives):
-            raise Unavailable(f"{node} has not told where the buckets are: {reason_of(answer)}")
-        states.append(answer.growth)
+    nodes = in_tiers(topology.node_names(), "storage")
+    answers, reasons = yield from Query(AskLives(), Lives, Patience(TIMEOUT_S)).ask_all(nodes)
+    if reasons:
+        node, reason = next(iter(reasons.items()))
+        raise Unavailable(f"{node} has not told where the buckets are: {reason}")
+    states = [topology.growth, *(answer.growth for answer in answers.values())]
     # A state that only lists new groups is the Router's own, and never in the log.
     logged = [state for state in states if state is not None and (state.done or state.is_under_way)]
 
