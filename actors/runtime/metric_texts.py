@@ -139,7 +139,7 @@ _STORAGE = {
     "timelines_read_back": "changed timelines read back from the log after a restart",
     "storage_scrub_bytes": "bytes of table files that scrubbing has checked",
     "storage_scrub_found": "damaged files that scrubbing has found",
-    "copy_checks": "copies of a peer's files that were found equal to the third replica",
+    "copy_checks": "copies of a peer's data that were found equal to the third replica",
     "rejoin_file_bytes": "bytes of a peer's files that the replica has copied after a loss of data",
     "tables_cut_out": "damaged table files that were cut out of the database",
     "timelines_relearned": "timelines that were lost in a damaged block, and are whole again",

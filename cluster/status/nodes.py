@@ -70,7 +70,7 @@ class StorageStatus(ServiceStatus, total=False):
     in_quarantine: list[str]  # what they are about
     space: SpaceStatus
     rejoin: RejoinStatus  # only while it copies lost data
-    copy_check: CopyCheckStatus  # only after a rejoin by files, until all is found equal
+    copy_check: CopyCheckStatus  # after a rejoin, until all is found equal
     growth: HandoverStatus  # only if the number of storage groups has ever changed
 
     # Only while its database is open.

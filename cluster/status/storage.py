@@ -17,14 +17,14 @@ class CatchUpStatus(TypedDict):
 class RejoinStatus(TypedDict):
     """The progress of a replica that copies its lost data from its peers."""
 
-    phase: str  # "asking", "files", "checking", "adopting", "fencing", "copying" or "verifying"
+    phase: str  # "asking", "files", "checking", "adopting", "fencing" or "copying"; "verifying" only of release 0.9
     peer: int  # the replica that it copies from, or -1
     timelines: int
     bytes: int
     buckets_done: int  # in this phase, with this peer
     buckets: int
-    verified: int
-    mended: int  # timelines that were copied again because their digests differed
+    verified: int  # timelines that release 0.9 has compared in the phase "verifying"; else 0
+    mended: int  # those of them that it has copied again
     reason: str  # what it waits for, or ""
     files_bytes: int  # of the files that it begins with, 0 without
     percent: int  # of this phase, with this peer
@@ -32,7 +32,7 @@ class RejoinStatus(TypedDict):
 
 
 class CopyCheckStatus(TypedDict):
-    """The progress of a replica that has rejoined with the files of a peer, and compares itself with the other one."""
+    """The progress of a replica that has rejoined as a copy of one peer, and compares itself with the other one."""
 
     donor: int
     peer: int

@@ -8,8 +8,8 @@ see `replica/query_dispatch.py`.
 - Reads of a slow disk, in threads: `prefetch/`.
 - Background work: `maintenance_task.py`, `anti_entropy.py` with `catch_up.py`, `bucket_placement.py` with
   `bucket_copies.py`, `file_purger.py` with `compactions.py`, `peer_horizons.py`, `consumed_tables.py`.
-- The return of a replica that has lost its data: `rejoin/`. What voting replicas do for it: `file_donor.py`, and
-  afterwards `copy_check.py`.
+- The return of a replica that has lost its data: `rejoin/`. What a peer does for it: `file_donor.py`. Once it votes:
+  `copy_check.py`. What all copying shares: `copying.py`.
 - Finding, cutting out and healing damage: `damage/`. The files that were cut out: `set_aside.py`.
 - The rows that it keeps for a backup: `cut_keeper.py`.
 - Its status: `status_report.py`. Whether its settings still fit its data: `capacity.py`.

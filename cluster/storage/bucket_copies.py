@@ -26,7 +26,6 @@ from ..messages import (
     EngineRows,
     Entries,
     Fetch,
-    Message,
     MovingList,
     State,
     Value,
@@ -36,14 +35,13 @@ from ..messages import (
 )
 from ..replica.paxos.peer_messages import weight
 from ..replica.replica import Replica
-from ..scripting.effects import Call, Script, Sleep, reason_of
+from ..scripting.effects import Script, Sleep
+from ..scripting.replicas import Patience, Query
 from ..support.majority import is_majority
-from .rejoin.script import ReplicaStep
+from .copying import ReplicaStep
 
-CALL_S = 3.0
-QUIET_S = 0.1
-SILENCE_S = 0.4
-HASTY_S = 0.075  # replaces both while a batch is sealed, as long as another replica can be asked instead
+PATIENCE = Patience(3.0, quiet_s=0.1, silence_s=0.4)
+HASTY = Patience(3.0, 0.075, 0.075)  # while a batch is sealed, as long as another replica can be asked instead
 FETCHES_AT_ONCE = 200
 COMPARED_AT_ONCE = 200  # timelines, in a step of a millisecond
 COPIED_IN_MEMORY = 20_000
@@ -136,7 +134,7 @@ class BucketCopy:
                 node: {key: left.pop(key) for key, at in found.chosen.items() if at == left.get(key)}
                 for node, found in lists.items()
             }
-            yield from self._catch_up(ahead, usual=self._nodes[group][self._step(_number) % len(self._nodes[group])])
+            yield from self._catch_up(ahead, usual=self._usual_node(group))
             last: dict[bytes, tuple[Ballot, Value]] = {}
             for found in lists.values():
                 for key, (ballot, value) in found.opens.items():
@@ -147,12 +145,16 @@ class BucketCopy:
         adopted = self._step(lambda replica: replica.handover.adopt(opens))
         self._step(lambda replica: replica.handover.finish(version, buckets_copied, adopted))
 
+    def _usual_node(self, group: int) -> str:
+        return self._nodes[group][self._step(_number) % len(self._nodes[group])]
+
     def _copy_rows(self, group: int, buckets: Sequence[int]) -> Script[None]:
         """Copy most timelines of buckets of which this replica has nothing. The rest is copied as log entries."""
         query = AskRows(pack_u32(buckets))
         while True:
-            answer = yield from self._ask(self._nodes[group][self._step(_number) % len(self._nodes[group])], query)
-            if not isinstance(answer, EngineRows):
+            try:
+                answer = yield from Query(query, EngineRows, PATIENCE).ask(self._usual_node(group))
+            except Unavailable:
                 return
             self._step(lambda replica, a=answer: replica.handover.put_rows(a))  # type: ignore[misc]
             yield from self._pause(sum(map(len, answer.rows)))
@@ -206,9 +208,7 @@ class BucketCopy:
         """Return what a replica knows of all timelines in some buckets. Raises Unavailable."""
         found = _Listing({}, {})
         while True:
-            answer = yield from self._ask(node, query, is_hasty=is_hasty)
-            if not isinstance(answer, MovingList):
-                raise Unavailable(f"{node}: {reason_of(answer)}")
+            answer = yield from Query(query, MovingList, HASTY if is_hasty else PATIENCE).ask(node)
             chosen = unpack_i64(answer.chosen)
             if len(chosen) != len(answer.timelines) or any(o.index >= len(chosen) for o in answer.opens):
                 raise ProtocolError(f"{node} sent a MovingList whose columns don't fit")
@@ -254,9 +254,7 @@ class BucketCopy:
         queue, race = deque(fetches), _Race(versions)
         while queue:
             part = [queue.popleft() for _ in range(min(len(queue), FETCHES_AT_ONCE))]
-            answer = yield from self._ask(node, CopyEntries(part))
-            if not isinstance(answer, CopiedEntries):
-                raise Unavailable(f"{node}: {reason_of(answer)}")
+            answer = yield from Query(CopyEntries(part), CopiedEntries, PATIENCE).ask(node)
             answered = {message.timeline for message in answer.messages}
             queue.extendleft(fetch for fetch in reversed(part) if fetch.timeline not in answered)
             following = self._step(lambda replica, a=answer: replica.handover.take(a, self._clock(), node))  # type: ignore[misc]
@@ -265,11 +263,6 @@ class BucketCopy:
             yield from self._pause(sum(weight(one) for one in answer.messages if not race.is_chased(one)))
             if not answered:
                 yield Sleep(POLL_S)
-
-    def _ask(self, node: str, query: Message, *, is_hasty: bool = False) -> Script[object]:
-        quiet_s, silence_s = (HASTY_S, HASTY_S) if is_hasty else (QUIET_S, SILENCE_S)
-        (answer,) = yield [Call(node, query, CALL_S, quiet_s, silence_s)]
-        return answer
 
 
 def _number(replica: Replica) -> int:

@@ -29,8 +29,8 @@ from ..status.storage import HandoverStatus
 from ..support.backoff import Backoff
 from .bucket_copies import BucketCopy
 from .context import NodeContext
+from .copying import ReplicaStep
 from .life_cycle import LifeCycle
-from .rejoin.script import ReplicaStep
 from .steps import Steps
 
 TASK = "bucket-copy"

@@ -8,18 +8,16 @@ requested at once, the responses would block the node for seconds.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from ..errors import ProtocolError, Unavailable
 from ..keys import bucket_of
 from ..messages import AskChanged, AskChosen, ChangedList, ChosenList, unpack_i64
 from ..replica.replica import Replica
-from ..scripting.effects import Call, Script, Sleep, reason_of
-from .rejoin.script import ReplicaStep
+from ..scripting.effects import Script, Sleep
+from ..scripting.replicas import Patience, Query
+from .copying import ReplicaStep, fetch_timelines
 
-L = TypeVar("L", ChangedList, ChosenList)
-
-CALL_S = 5.0
+LIST_PATIENCE = Patience(5.0)
 COMPARED_AT_ONCE = 200
 ENTRIES_UNDER_WAY = 400
 ENTRIES_AN_ANSWER = 256  # at most; the replica itself fetches the rest of a longer timeline
@@ -41,7 +39,7 @@ def catch_up(
     query = step(lambda replica: replica.core.journal.question(peer))
     behind = 0
     while True:
-        answer = yield from _ask(node, query, ChangedList)
+        answer = yield from Query(query, ChangedList, LIST_PATIENCE).ask(node)
         if answer.whole:
             behind += yield from _take(step, window, _pairs(node, answer))
         else:
@@ -62,7 +60,7 @@ def _compare_all(step: ReplicaStep, window: _Window, node: str) -> Script[int]:
     behind = 0
     query = AskChosen(0, b"")
     while query.bucket >= 0:
-        answer = yield from _ask(node, query, ChosenList)
+        answer = yield from Query(query, ChosenList, LIST_PATIENCE).ask(node)
         behind += yield from _take(step, window, _pairs(node, answer))
         query = AskChosen(answer.next_bucket, answer.next_cursor)
     return behind
@@ -79,14 +77,6 @@ def _take(step: ReplicaStep, window: _Window, pairs: list[tuple[bytes, int]]) ->
             yield from window.fetch(name, chosen, entries)
         yield Sleep(0)
     return behind
-
-
-def _ask(node: str, query: AskChanged | AskChosen, want: type[L]) -> Script[L]:
-    """Return a peer's response. Raises Unavailable."""
-    (answer,) = yield [Call(node, query, CALL_S)]
-    if not isinstance(answer, want):
-        raise Unavailable(f"{node}: {reason_of(answer)}")
-    return answer
 
 
 def _pairs(node: str, answer: ChangedList | ChosenList) -> list[tuple[bytes, int]]:
@@ -147,14 +137,14 @@ class _Window:
         self._progress_at = self._clock()
 
     def drain(self, entries: int) -> Script[None]:
-        """Wait until at most `entries` entries are in flight."""
-        while self._entries > entries:
-            self._step(self._settle)
-            if self._entries > entries:
-                yield Sleep(POLL_S)
+        """Wait until at most `entries` entries are in flight. Each fetch has its own time-out."""
+        if self._entries > entries:
+            yield from fetch_timelines(
+                lambda: max(0, self._step(self._settle) - entries), self._clock, least_pause_s=POLL_S
+            )
 
-    def _settle(self, replica: Replica) -> None:
-        """Remove the timelines that have arrived or timed out."""
+    def _settle(self, replica: Replica) -> int:
+        """Remove the timelines that have arrived or timed out. Return the entries that are still in flight."""
         for name, (chosen, weight) in list(self._under_way.items()):
             has_come = _lacking(replica, name, chosen) <= 0
             if has_come:
@@ -165,3 +155,4 @@ class _Window:
                 self.overdue += not has_come
                 del self._under_way[name]
                 self._entries -= weight
+        return self._entries

@@ -12,7 +12,8 @@ from ..replica.state.engine import Engine
 from ..replica.state.rows import CLOCK_KEY
 from ..scripting.clocks import MAX_STEP_US
 from ..scripting.drive import drive
-from ..scripting.effects import Call, Script
+from ..scripting.effects import Script
+from ..scripting.replicas import Patience, Query
 from ..support import formatting
 from .context import NodeContext
 from .group_clock import GroupClock
@@ -144,7 +145,8 @@ class ClockMonitor:
 
 def _time_of_first_group(node: NodeContext) -> Script[int]:
     """Return the time that the first storage group expects; 0 if none of its replicas can say yet."""
-    answers = yield [Call(name, AskClock(), _ASK_TIMEOUT_S) for name in node.routing.storage_nodes(0)]
+    query = Query(AskClock(), ClockReading, Patience(_ASK_TIMEOUT_S))
+    answers, _ = yield from query.ask_all(node.routing.storage_nodes(0))
     # A replica that knows only two clocks, which differ, reports no jump.
-    readings = [one for one in answers if isinstance(one, ClockReading) and abs(one.error_us) <= MAX_STEP_US]
+    readings = [one for one in answers.values() if abs(one.error_us) <= MAX_STEP_US]
     return max(readings, key=lambda one: abs(one.jump_us)).expected_us if readings else 0

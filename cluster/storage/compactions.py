@@ -19,7 +19,8 @@ from ..errors import TimeTierError, Unavailable
 from ..messages import AskCompactionTurn, CompactionTurn
 from ..replica.state.engine import EngineDamaged
 from ..scripting.drive import drive
-from ..scripting.effects import Call, Script
+from ..scripting.effects import Script
+from ..scripting.replicas import Patience, Query
 from ..support.backoff import Backoff
 from .context import NodeContext
 from .disk_space import DiskSpace
@@ -317,7 +318,7 @@ class _CompactionTurns:
         """Wait for a turn, and hold it during the block."""
         deadline = self._node.now() + LONGEST_WAIT_S + 2 * piece_bytes / LEAST_BYTES_PER_S
         try:
-            while not await drive(self._ask(), self._node.carrier):
+            while not await drive(self._take(), self._node.carrier):
                 if self._node.now() >= deadline:
                     break
                 await asyncio.sleep(TURN_RETRY_S)
@@ -326,10 +327,10 @@ class _CompactionTurns:
         finally:
             self._has_turn = self._is_asking = False
 
-    def _ask(self) -> Script[bool]:
-        calls = [Call(peer, AskCompactionTurn(self._node.number), CALL_S) for peer in self._node.peers().values()]
+    def _take(self) -> Script[bool]:
+        query = Query(AskCompactionTurn(self._node.number), CompactionTurn, Patience(CALL_S))
         self._is_asking = True
-        answers = (yield calls) if calls else []
-        self._has_turn = self._is_asking and CompactionTurn(False) not in answers
+        answers, _ = yield from query.ask_all(self._node.peers().values())
+        self._has_turn = self._is_asking and CompactionTurn(False) not in answers.values()
         self._is_asking = False
         return self._has_turn

@@ -14,7 +14,8 @@ from ..replica.state.loops import newest_rows
 from ..replica.state.row_kinds import META
 from ..replica.state.rows import VERSION_BYTES, content_of, kind_of, prefix_end, rows_prefix, version_of
 from ..replica.state.sink_bounds import table_prefix
-from ..scripting.effects import Call, Script
+from ..scripting.effects import Script
+from ..scripting.replicas import Patience, Query
 from ..timelines import internal
 from ..timelines.erasures import decode_record, record_key
 from .context import NodeContext
@@ -55,10 +56,9 @@ class Announcer:
         node, due = self._node, self._due
         nodes = [name for group in range(node.topology.storage_groups) for name in node.routing.storage_nodes(group)]
         others = [name for name in nodes if name != node.name]
-        if asked := [name for name in others if due.get(name, 0.0) <= node.now()]:
-            answers = yield [Call(name, self._consumed, _TIMEOUT_S) for name in asked]
-            for name, answer in zip(asked, answers, strict=True):
-                due[name] = node.now() + (AGAIN_S if isinstance(answer, ClockReading) else RETRY_S)
+        asked = [name for name in others if due.get(name, 0.0) <= node.now()]
+        answers, _ = yield from Query(self._consumed, ClockReading, Patience(_TIMEOUT_S)).ask_all(asked)
+        due |= {name: node.now() + (AGAIN_S if name in answers else RETRY_S) for name in asked}
         if due is self._due:
             self._next_at = min([due[name] for name in others], default=node.now() + AGAIN_S)
 

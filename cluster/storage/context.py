@@ -12,6 +12,7 @@ from ..placement.routing import Routing
 from ..placement.topology import Topology
 from ..scripting.drive import drive
 from ..scripting.effects import Script
+from ..scripting.rate_limits import TokenBucket
 from ..support.background_work import BackgroundWork
 from ..support.counters import Counters
 from ..support.process_usage import cpu_wait_s
@@ -64,6 +65,7 @@ class NodeContext:
             name, counters, max_requests=config.max_queued_requests, max_bytes=config.max_queued_mb << 20
         )
         self.tasks = TaskRunner(name, now)
+        self._copy_limit = TokenBucket((config.rejoin_mb_per_s or 0) << 20, now())
 
     @property
     def topology(self) -> Topology:
@@ -74,6 +76,11 @@ class NodeContext:
         """Return the nodes of the other replicas, by replica number."""
         replicas = range(self.topology.storage_replicas)
         return {peer: self.topology.storage_node(self.group, peer) for peer in replicas if peer != self.number}
+
+    def pause_after_copying_s(self, nbytes: int) -> float:
+        """Count bytes that were copied from a peer. Return the pause that `storage.rejoin_mb_per_s` demands."""
+        self._copy_limit.take(nbytes, self.now())
+        return self._copy_limit.wait_s(self.now())
 
     async def drive(self, task: str, script: Script[T]) -> T:
         """Run a script for one of `tasks`. However long it takes, the task does not hang while the script goes on."""

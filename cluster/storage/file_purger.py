@@ -24,7 +24,8 @@ from ..messages import CLOCK_TOLERANCE_US, AskCompactionTurn, Message, Purge, Pu
 from ..replica.paxos.member import VOTING
 from ..replica.replica import Replica
 from ..scripting.drive import drive
-from ..scripting.effects import Call, Script, Sleep
+from ..scripting.effects import Script, Sleep
+from ..scripting.replicas import Patience, Query
 from ..status.storage import SpaceStatus
 from ..support.backoff import Backoff
 from ..support.majority import majority_of
@@ -208,8 +209,8 @@ class FilePurger:
         peers, request = self._node.peers(), PurgeRows(f"{replica.core.life} {self._attempts}".encode())
         needed, pause_s = majority_of(len(peers) + 1) - 1, POLL_S
         while needed:
-            answers = yield [Call(peer, request, CALL_S) for peer in peers.values()]
-            purged = {peer: one for peer, one in zip(peers, answers, strict=True) if isinstance(one, Purged)}
+            answers, _ = yield from Query(request, Purged, Patience(CALL_S)).ask_all(peers.values())
+            purged = {peer: answers[node] for peer, node in peers.items() if node in answers}
             if len(purged) < needed:
                 raise Unavailable(f"a response of one of its peers ({', '.join(peers.values())})")
             if len(done := [peer for peer, one in purged.items() if one.done]) >= needed:

@@ -12,7 +12,8 @@ from ..keys import bucket_of
 from ..messages import OK, FoundItems, ReadItems
 from ..placement.routing import Routing
 from ..replica.upkeep.old_receipts import OldReceipts
-from ..scripting.effects import Call, Script
+from ..scripting.effects import Script
+from ..scripting.replicas import Patience, Query, outcome_of
 from ..timelines.holds import Hold
 from ..timelines.packed_items import Item
 from .context import NodeContext
@@ -68,7 +69,7 @@ def _read(routing: Routing, addresses: Collection[_Address]) -> Script[dict[_Add
                 some = wanted[low : low + _READS_AT_ONCE]
                 timelines, keys = map(list, zip(*some, strict=True))
                 message = ReadItems(routing.topology.epoch, timelines, keys, int(_TIMEOUT_S * 1000), own=True)
-                (answer,) = yield [Call(node, message, _TIMEOUT_S)]
+                answer = yield from outcome_of(Query(message, FoundItems, Patience(_TIMEOUT_S)).ask(node))
                 if not isinstance(answer, FoundItems):
                     break
                 results = zip(some, answer.outcomes, answer.items, strict=True)

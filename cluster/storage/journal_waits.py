@@ -9,7 +9,7 @@ from ..replica.replica import Replica
 from ..replica.state.sink_bounds import table_prefix
 from ..support.admission import overloaded
 from ..timelines.partitions import partition_of
-from .rejoin.script import ReplicaStep
+from .copying import ReplicaStep
 
 MAX_WAITING = 10_000
 LONGEST_WAIT_S = 60.0

@@ -27,11 +27,12 @@ from ..replica.state.engine import EngineDamaged, EngineFailed, RowsUnreadable
 from ..scripting.drive import drive
 from ..support.own_folder import FolderLost
 from .context import NodeContext
+from .copying import ReplicaStep
 from .data_folder import DataFolder
 from .life_states import LifeState
 from .rejoin import former_databases
 from .rejoin.rejoiner import Rejoiner
-from .rejoin.script import RejoinProgress, ReplicaStep, find_missing
+from .rejoin.script import RejoinProgress, find_missing
 from .rocksdb.engine import DurableEngine, RocksEngine
 
 Rows = tuple[bytes, bytes]
@@ -380,7 +381,7 @@ class LifeCycle:
         self._began()
 
     async def _learn(self, replica: Replica) -> None:
-        """Copy and verify the data, make it durable, then vote."""
+        """Copy the data, make it durable, then vote."""
         step = self.step_of(replica)
         try:
             is_copied = await self._rejoiner.learn(step)
@@ -403,7 +404,7 @@ class LifeCycle:
             if self.replica is replica:
                 self.end_after_error(error)  # the next life resumes where this one stopped
             return
-        self._rejoiner.note_end(replica)
+        self._rejoiner.note_end()
         await self.remove_old_engines()
 
     # ------------------------------------------------------------ former databases

@@ -4,7 +4,7 @@
 |---|---|---|
 | `NEW` | has not opened its data yet | its start |
 | `OPEN` | has a life: an open engine with a replica on top | an error, or it has relearned timelines |
-| `LEARNING` | has a life that copies lost data from its peers, and does not vote | it has verified the copy |
+| `LEARNING` | has a life that copies lost data from its peers, and does not vote | the copy is complete and durable |
 | `RENEWING` | has ended a life in good order, since the next one will have lost less | that begins, at once |
 | `CUTTING` | has met a bad block, and waits to read it again or cuts it out | the next life begins |
 | `REOPENING` | has met any other error, and retries | the next life begins, or it gives up its data |

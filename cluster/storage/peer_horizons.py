@@ -9,12 +9,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 
 from ..carriers.base import Reply
+from ..errors import Unavailable
 from ..messages import AskHorizons, Horizons
 from ..scripting.drive import drive
-from ..scripting.effects import Call, Script
+from ..scripting.effects import Script
+from ..scripting.replicas import Query
 from .context import NodeContext
+from .copying import GrowingTimeout
 from .life_cycle import LifeCycle
 
 _ASK_TIMEOUT_S, _LONGEST_TIMEOUT_S = 1.0, 16.0
@@ -33,7 +37,7 @@ class PeerHorizons:
         self._life = life
         self._wake = asyncio.Event()
         self._is_outdated = False  # the answer that is under way may be from before the latest change
-        self._timeout_s = _ASK_TIMEOUT_S
+        self._timeout = GrowingTimeout(_ASK_TIMEOUT_S, _LONGEST_TIMEOUT_S)
         self._waiting: list[Callable[[], None]] = []
         self._timer: asyncio.TimerHandle | None = None
 
@@ -82,23 +86,22 @@ class PeerHorizons:
         if not expired.needs_peer:
             return _IDLE_S
         began = self._node.now()
-        answer = await drive(self._ask(), self._node.carrier)
+        answer = await drive(self._first_answer(), self._node.carrier)
         # A busy peer with many links may be slow, and until it has answered this replica is of little use. Peers that
         # are down say nothing about that, and a long time-out would only delay the next question after a lost one.
         if answer:
-            self._timeout_s = _ASK_TIMEOUT_S
-        elif self._node.now() - began >= self._timeout_s:
-            self._timeout_s = min(2 * self._timeout_s, _LONGEST_TIMEOUT_S)
+            self._timeout.reset()
+        elif self._node.now() - began >= self._timeout.seconds:
+            self._timeout.double()
         if answer is not None and not self._is_outdated:
             expired.hear(answer)
         if not (expired.has_heard_none and self._wake.is_set()):  # else the next attempt follows at once
             self._end_waits()
         return _AGAIN_S
 
-    def _ask(self) -> Script[Horizons | None]:
+    def _first_answer(self) -> Script[Horizons | None]:
         """One peer is enough: with this replica it is a majority."""
         for peer in self._node.peers().values():
-            (answer,) = yield [Call(peer, AskHorizons(), self._timeout_s, _QUIET_S, _QUIET_S)]
-            if isinstance(answer, Horizons):
-                return answer
+            with suppress(Unavailable):
+                return (yield from Query(AskHorizons(), Horizons, self._timeout.patience(_QUIET_S)).ask(peer))
         return None

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 ROWS_BYTES, COUNT_BYTES, IDS_BYTES = 10, 2, 4
-
+DIGEST_BYTES = ROWS_BYTES + COUNT_BYTES + IDS_BYTES
 
 NO_WIPED = -1
 

@@ -140,7 +140,7 @@ def status_text(found: ClusterStatus, *, figures: bool = False, tasks: bool = Fa
         headings = ["learner", "phase", "from", "timelines", "bytes", "done", "time left"]
         lines += ["", table_of(headings, [_rejoin_row(actor) for actor in learners])]
     if copies := [actor for actor in found["nodes"] if actor.get("copy_check")]:
-        headings = ["rejoined", "files from", "compares with", "buckets", "differing", "time left"]
+        headings = ["rejoined", "copied from", "compares with", "buckets", "differing", "time left"]
         lines += ["", table_of(headings, [_copy_check_row(actor) for actor in copies])]
     if out := [
         listed_disk(actor["node"], disk)
@@ -238,7 +238,7 @@ def _rejoin_row(actor: NodeStatus) -> list[str]:
 
 
 def _copy_check_row(actor: NodeStatus) -> list[str]:
-    """Return the table row of a replica that compares its copy of a peer's files with the other peer."""
+    """Return the table row of a replica that compares its copy of a peer's data with the other peer."""
     check = actor["copy_check"]
     peers = f"replica {check['donor']}", f"replica {check['peer']}"
     buckets = f"{check['buckets_done']:,} of {check['buckets']:,}"

@@ -6,9 +6,9 @@ Such a replica could break promises that it no longer knows. It restarts under a
 2. The learner asks each of them, timeline by timeline, how far it has chosen, and what it has promised and accepted
    for the entry after. It catches up to that version, takes the highest promise as its own, and keeps the highest
    accepted value as *knowledge*: it reports the value in promises like an acceptance of its own, but it is no vote.
-3. It compares the digests of all timelines with one of them. One that began with the files of a peer
-   (`upkeep/adoption.py`) has checked their sums instead, and compares while it votes.
-4. It votes. What a peer has lost in a damaged block, it has lost too, and gets later (`relearning.py`).
+3. It votes. What a peer has lost in a damaged block, it has lost too, and gets later (`relearning.py`).
+4. While it votes, it compares the digests of all timelines with a peer (`storage/copy_check.py`). That checks the data
+   that it was given; the safety of its votes does not depend on it.
 
 Why that is enough: whatever an earlier vote of the lost replica has helped to decide was counted by a proposer, and its
 majority had another member, which still has the acceptance or promise on disk. That member is one of those asked, and
@@ -77,7 +77,7 @@ class PeerVotes:
 class Learning:
     """Both sides of learning, for all timelines of one replica.
 
-    `copy`: its record, if it began with a peer's files. `lost`: what a learner can't learn, since a peer has lost it.
+    `copy`: its record, until the copy is compared. `lost`: what a learner can't learn, since a peer has lost it.
     """
 
     def __init__(self, core: Core, acceptor: Acceptor) -> None:

@@ -28,7 +28,7 @@ from ...keys import (
     timeline_hash,
 )
 from ...messages import DELETE, AskDigests, Digests, pack_i64, unpack_i64
-from ...timelines.digest_parts import COUNT_BYTES, IDS_BYTES, NO_WIPED, ROWS_BYTES
+from ...timelines.digest_parts import COUNT_BYTES, DIGEST_BYTES, IDS_BYTES, NO_WIPED, ROWS_BYTES
 from ..state.copy_record import donor_of
 from ..state.core import Core
 from ..state.engine import NAME
@@ -52,7 +52,6 @@ from .bulk_reads import BulkAnswer, ShortTimelines, State, last_batch, states_of
 from .slices import PinnedTimeline, Slices, in_one_slice, read_pinned
 from .visible_rows import NewestRows, Row
 
-DIGEST_BYTES = 16
 TIMELINES_PER_ANSWER = 400  # about 10 ms of work
 TIMELINES_PER_SLICE = 50
 LOOKS_PER_ANSWER = 500  # for timelines of one table, about 10 us each
@@ -133,11 +132,6 @@ class DigestIndex:
         found = yield from read_pinned(_Digest(self, key, at, wiped).read)
         self.core.tails.release(key, QUERY, found.version)
         return found
-
-    def in_slices(self, key: bytes, at: int, system_version: int) -> Slices[bytes | None]:
-        """Return the digest as of these versions, None if this replica cannot compute it."""
-        found = yield from self.read(key, at)
-        return found.digest if found.system_version == system_version else None
 
     def of(self, timeline: Timeline, at: int) -> tuple[bytes | None, int]:
         """Return the digest as of version `at`, None if this replica cannot compute it, and the bytes read for it."""

@@ -1,4 +1,4 @@
-"""The record that a replica began with the files of a peer (*pure*).
+"""The record that a replica has rejoined as a copy of a peer, by its files or its rows (*pure*).
 
 It stays until all timelines were found equal to those of the third replica (`storage/copy_check.py`). Until then
 it proves nothing that the replica agrees with its donor.
@@ -16,7 +16,7 @@ COPY_KEY = FACT + b"copy"
 
 
 class CopyRecord(msgspec.Struct, array_like=True):
-    """`incarnation`, `placed`: of the `donor`, and its placement version, when it gave its files.
+    """`incarnation`, `placed`: of the `donor`, and its placement version, when it gave its data.
 
     `bucket`, `cursor`: where the comparison continues; bucket -1 at the end. `unproven`: the timelines before there
     that were not found equal, each with whether it was found to differ.

@@ -1,7 +1,7 @@
 """Keeps past versions of a few timelines readable while somebody compares their digests (*pure*).
 
-A replica that has lost its data asks for the digest of the version that it has copied. A busy timeline has moved on by
-then. If its later entries have cleared it or deleted spans, that version would be gone each time, and the rejoin would
+A comparison asks for the digest of the version that another replica has reported. A busy timeline has moved on by then.
+If its later entries have cleared it or deleted spans, that version would be gone each time, and the comparison would
 never end. So after such a miss the timeline is *held* for a while: only a purge deletes its hidden rows, and its
 deletions at any version since the miss are found from its log.
 """

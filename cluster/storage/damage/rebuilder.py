@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping
 from typing import TypeVar
 
@@ -11,12 +10,13 @@ from ...messages import AskRemains, ItemCounts, Life, Message, RemainingRows, Re
 from ...replica.paxos.rebuilding import Rebuild, version_above
 from ...replica.paxos.remains import read_remaining_rows, read_remains
 from ...replica.replica import Replica
-from ...scripting.effects import Call, Script, Sleep, reason_of
+from ...scripting.effects import Script, Sleep, side_by_side
+from ...scripting.replicas import Patience, Query
 from ..context import NodeContext
-from ..rejoin.script import ASK_S, POLL_S, STUCK_S
+from ..copying import ASK_S, POLL_S, STUCK_S
 from ..steps import Steps
 
-CALL_S = 160.0  # with a peer that answers pings
+PATIENCE = Patience(160.0, ASK_S, ASK_S)  # with a peer that answers pings
 
 Request = TypeVar("Request", bound=Message)
 Response = TypeVar("Response", bound=Message)
@@ -47,11 +47,11 @@ class Rebuilder:
         placement = replica.handover.placement
         lives = {**lives, core.replica: core.life}
         first = {number: AskRemains(life, key, fence) for number, life in lives.items()}
-        remains = yield from self._ask(replica, first, lambda own: read_remains(replica.catch_up, own), Remains)
+        remains = yield from self._collect(replica, first, lambda own: read_remains(replica.catch_up, own), Remains)
         rebuild = step(lambda r: Rebuild(core, r.catch_up, r.links, key, remains, fence))
         try:
             while requests := rebuild.requests(lives):
-                rows = yield from self._ask(
+                rows = yield from self._collect(
                     replica, requests, lambda own: read_remaining_rows(core, own), RemainingRows
                 )
                 yield from self._take(replica, rebuild, rows)
@@ -63,7 +63,7 @@ class Rebuilder:
             rebuild.close()
         return rebuild.counts
 
-    def _ask(
+    def _collect(
         self,
         replica: Replica,
         requests: Mapping[int, Request],
@@ -71,13 +71,9 @@ class Rebuilder:
         expected: type[Response],
     ) -> Script[dict[int, Response]]:
         """Return the responses of all replicas to their requests, by number."""
-        found: dict[int, Response] = {}
-        if peers := self._node.peers():
-            answers = yield [Call(node, requests[peer], CALL_S, ASK_S, ASK_S) for peer, node in peers.items()]
-            for (peer, node), answer in zip(peers.items(), answers, strict=True):
-                if not isinstance(answer, expected):
-                    raise Unavailable(f"{node}: {reason_of(answer)}")
-                found[peer] = answer
+        peers = self._node.peers()
+        asks = [Query(requests[peer], expected, PATIENCE).ask(node) for peer, node in peers.items()]
+        found = dict(zip(peers, (yield from side_by_side(asks)), strict=True))
         own = replica.core.replica
         found[own] = self._steps.of(replica)(lambda _: own_answer(requests[own]))
         return found
@@ -93,4 +89,4 @@ class Rebuilder:
         step(lambda _: rebuild.take(answers))
         self.rounds += 1
         received = sum(len(row) for peer in replica.core.peers for row in answers[peer].rows)
-        yield Sleep(received / ((self._node.config.rejoin_mb_per_s or math.inf) * (1 << 20)))
+        yield Sleep(self._node.pause_after_copying_s(received))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -23,6 +24,7 @@ from ...messages import (
     ItemCounts,
     LossList,
     Settle,
+    Settled,
     pack_i64,
 )
 from ...replica.paxos.member import VOTING
@@ -30,12 +32,13 @@ from ...replica.paxos.relearning import Batch
 from ...replica.replica import Replica
 from ...replica.state.lost_timelines import buckets_in
 from ...replica.state.quarantine import ALARMS_SHOWN, subject_of
-from ...scripting.effects import Call, CallFailed, Script, Sleep, reason_of
+from ...scripting.effects import Script, Sleep
+from ...scripting.replicas import Patience, Query
 from ...support.formatting import count
 from ...support.key_ranges import KeyRange, covers, union, without
 from ..context import NodeContext
+from ..copying import ASK_S, CALL_S, POLL_S, RETRY_S, STUCK_S, GrowingTimeout, fetch_timelines
 from ..life_cycle import LifeCycle
-from ..rejoin.script import ASK_S, CALL_S, FETCH_S, POLL_S, RETRY_S, STUCK_S
 from ..steps import Steps
 from .rebuilder import Rebuilder
 
@@ -68,7 +71,7 @@ class Relearner:
         self._rebuilder = Rebuilder(node, steps)
         self._batches = 0
         self._pause_s = RETRY_S
-        self._patience_s = STUCK_S  # with a peer that sends nothing; it grows, since that may only be slow
+        self._timeout = GrowingTimeout(STUCK_S, LONGEST_PATIENCE_S)  # for a peer that sends nothing
 
     def start(self) -> None:
         self._node.tasks.repeat(TASK, self._work, wake=self._wake)
@@ -129,7 +132,7 @@ class Relearner:
         node, replica = self._node, self._life.replica
         if replica is None or not replica.core.quarantine.lost:
             self._action = NO_ACTION
-            self._patience_s = STUCK_S
+            self._timeout.reset()
             return math.inf
         if replica.state != VOTING or not self._life.votes_allowed:
             return POLL_S if replica.confirmed else RETRY_S
@@ -184,61 +187,47 @@ class Relearner:
     ) -> Script[dict[int, AcceptedList]]:
         """Return the lists of those peers that count; `left` is told why another doesn't."""
         asked = {peer: node for peer, node in peers.items() if peer in replica.confirmed}
-        query = AskAccepted(replica.core.life, 0, cursor, knows_losses=True)
-        answers = yield [Call(node, query, CALL_S + self._patience_s, ASK_S, ASK_S) for node in asked.values()]
+        message = AskAccepted(replica.core.life, 0, cursor, knows_losses=True)
+        patience = Patience(CALL_S + self._timeout.seconds, ASK_S, ASK_S)
+        query = Query(message, AcceptedList, patience, on_slow=self._timeout.double)
+        answers, reasons = yield from query.ask_all(asked.values())
         lists = {}
         for peer in peers.keys() - asked.keys():
             left.absent = f"{peers[peer]}, which has not responded since this replica opened its database"
-        for (peer, node), answer in zip(asked.items(), answers, strict=True):
-            if not isinstance(answer, AcceptedList):
-                left.absent = f"{node}: {reason_of(answer)}"
-                if isinstance(answer, CallFailed) and answer.alive:
-                    self._wait_longer()
+        for peer, node in asked.items():
+            if (answer := answers.get(node)) is None:
+                left.absent = f"{node}: {reasons[node]}"
             elif (answer.life, answer.placed) != (replica.core.lives.get(peer), replica.handover.version):
                 left.absent = f"{node}, which has restarted or moves buckets"
             else:
                 lists[peer] = answer
         return lists
 
-    def _wait_longer(self) -> None:
-        self._patience_s = min(2 * self._patience_s, LONGEST_PATIENCE_S)
-
     def _batch(
         self, replica: Replica, keys: KeyRange, lists: dict[int, AcceptedList], action: int, left: LossList
     ) -> Script[Batch]:
-        step = self._steps.of(replica)
+        step, now = self._steps.of(replica), self._node.now
         placement = replica.handover.placement
         received_before = replica.core.relearned_bytes
         batch = step(lambda r: r.relearning.begin(*keys, lists))
-        yield from self._copy(replica, left)
+
+        def advance() -> int:  # nothing is left to copy once buckets move
+            return step(lambda r: r.relearning.advance(now())) if replica.handover.placement is placement else 0
+
+        work_done, stuck_s = partial(_work_done, replica), self._timeout.seconds
+        if not (yield from fetch_timelines(advance, now, work_done=work_done, stuck_s=stuck_s)):
+            left.absent = "a peer that has not sent what it has"
+            self._timeout.double()
         if action and len(lists) == len(replica.core.peers):  # one that is away may well be whole
             yield from self._rebuild(replica, batch, lists, left, is_loss_approved=action == ACCEPT_LOSS)
         step(lambda r: r.relearning.finish(batch, is_placement_unchanged=r.handover.placement is placement))
         for peer, entries in batch.unsettled.items():
             settle = Settle(list(entries), pack_i64(list(entries.values())), int(1000 * RETRY_S))
-            yield [Call(self._node.peers()[peer], settle, ASK_S)]
-        bytes_per_s = (self._node.config.rejoin_mb_per_s or math.inf) * (1 << 20)
-        yield Sleep((replica.core.relearned_bytes - received_before) / bytes_per_s)
+            yield from Query(settle, Settled, Patience(ASK_S)).ask_all([self._node.peers()[peer]])
+        yield Sleep(self._node.pause_after_copying_s(replica.core.relearned_bytes - received_before))
         if self._left is None:  # else it is a routine pass, which would look like progress for ever
             self._batches += 1
         return batch
-
-    def _copy(self, replica: Replica, left: LossList) -> Script[None]:
-        """Copy the timelines of a batch from the peers, until all are whole, buckets move, or nothing arrives."""
-        step = self._steps.of(replica)
-        now = self._node.now
-        placement = replica.handover.placement
-        progress = (-1, -1)
-        moved_at = now()
-        while replica.handover.placement is placement and (to_do := step(lambda r: r.relearning.advance(now()))):
-            if (to_do, _work_done(replica)) != progress:
-                progress = (to_do, _work_done(replica))
-                moved_at = now()
-            elif now() >= moved_at + self._patience_s:
-                left.absent = "a peer that has not sent what it has"
-                self._wait_longer()
-                return
-            yield Sleep(min(max(FETCH_S, now() - moved_at), POLL_S))
 
     def _rebuild(
         self, replica: Replica, batch: Batch, lists: dict[int, AcceptedList], left: LossList, *, is_loss_approved: bool

@@ -35,10 +35,11 @@ from ...scripting.drive import drive
 from ...support.background_work import LONGEST_DELAY_S
 from ...support.throttle import LEAST_SHARE
 from ..context import NodeContext
+from ..copying import RETRY_S
 from ..data_folder import DataFolder
 from ..disk_space import DiskSpace
 from .engine_files import EngineFiles
-from .script import RETRY_S, RejoinProgress, ask_lives
+from .script import RejoinProgress, ask_lives
 
 logger = logging.getLogger(__name__)
 M = TypeVar("M", bound=Message)
@@ -160,7 +161,7 @@ class FileCopy:
             progress.bytes += len(data)
             node.counters.add("rejoin_file_bytes", len(data))
             self.is_donor_busy, took_s = piece.share < 1, node.now() - began
-            await asyncio.sleep(max(_pause_s(took_s, piece.share), len(data) / rate - took_s if rate else 0))
+            await asyncio.sleep(max(_pause_s(took_s, piece.share), node.pause_after_copying_s(len(data))))
         return True
 
     def _release(self, listed: CheckpointFiles, names: list[str] | None) -> None:

@@ -11,8 +11,9 @@ from collections.abc import Callable
 from itertools import permutations
 
 from ...messages import AskJournals, AskLosses, Journals, LossList, Position
-from ...scripting.effects import Call, Script, Sleep
-from .script import ASK_S, RETRY_S
+from ...scripting.effects import Script, Sleep
+from ...scripting.replicas import Patience, Query
+from ..copying import ASK_S, RETRY_S
 
 
 def until_peers_agree(nodes: dict[int, str], is_needed: Callable[[], bool]) -> Script[bool]:
@@ -22,9 +23,9 @@ def until_peers_agree(nodes: dict[int, str], is_needed: Callable[[], bool]) -> S
     """
     ends: dict[int, Position] = {}
     while is_needed():
-        answers = yield [Call(node, AskJournals(), ASK_S) for node in nodes.values()]
-        if all(isinstance(answer, Journals) for answer in answers):
-            journals: dict[int, Journals] = dict(zip(nodes, answers, strict=True))
+        answers, reasons = yield from Query(AskJournals(), Journals, Patience(ASK_S)).ask_all(nodes.values())
+        if not reasons:
+            journals = {peer: answers[node] for peer, node in nodes.items()}
             ends = ends or {peer: journal.end for peer, journal in journals.items()}
             has_caught_up = all(journals[peer].compared[other] >= ends[other] for peer, other in permutations(nodes, 2))
             if has_caught_up and (yield from _are_whole(nodes)):
@@ -34,5 +35,5 @@ def until_peers_agree(nodes: dict[int, str], is_needed: Callable[[], bool]) -> S
 
 
 def _are_whole(nodes: dict[int, str]) -> Script[bool]:
-    answers = yield [Call(node, AskLosses(), ASK_S) for node in nodes.values()]
-    return all(answer == LossList() for answer in answers)
+    answers, reasons = yield from Query(AskLosses(), LossList, Patience(ASK_S)).ask_all(nodes.values())
+    return not reasons and all(answer == LossList() for answer in answers.values())

@@ -12,14 +12,14 @@ from functools import partial
 
 from ...messages import Lives
 from ...placement.rebalancing import Rebalancing
-from ...replica.replica import Replica
 from ...scripting.drive import drive
 from ..context import NodeContext
+from ..copying import ReplicaStep
 from ..data_folder import DataFolder
 from ..disk_space import DiskSpace
 from .file_copy import FileCopy
 from .former_databases import FormerDatabases
-from .script import Rejoin, RejoinProgress, ReplicaStep, ask_lives
+from .script import Rejoin, RejoinProgress, ask_lives
 
 logger = logging.getLogger(__name__)
 
@@ -51,6 +51,7 @@ class Rejoiner:
         self._disk = disk
         self._apply_rebalancing = apply_rebalancing
         self._lost_at = node.now()
+        self._has_files = False
 
     def note_loss(self, reason: str) -> RejoinProgress:
         """Record that a rejoin begins. Return its progress."""
@@ -109,15 +110,15 @@ class Rejoiner:
         return incarnation, lives
 
     async def learn(self, step: ReplicaStep) -> bool:
-        """Copy and verify the data, in one life. Return False if buckets have moved since it copied a peer's files."""
+        """Copy the data, in one life. Return False if buckets have moved since it copied a peer's files."""
         progress = self.progress = self.progress or RejoinProgress()  # after a restart there is none
         peers = self._node.peers()
-        rate = (self._node.config.rejoin_mb_per_s or 0) * (1 << 20)
+        self._has_files = step(lambda r: r.learning.copy is not None)
         # Otherwise messages of a peer's old life, which the other peer knows to be over, could be accepted here again.
         lives = await drive(ask_lives(peers, progress), self._node.carrier)
         step(lambda r: r.note_lives([life for answer in lives for life in (answer.life, *answer.noted)]))
         is_busy = self._file_copy is not None and self._file_copy.is_donor_busy
-        rejoin = Rejoin(step, self._node.now, peers, rate, progress, is_busy=is_busy)
+        rejoin = Rejoin(step, self._node.now, peers, self._node.pause_after_copying_s, progress, is_busy=is_busy)
         await drive(rejoin.fence(), self._node.carrier)
         if not await drive(rejoin.agree(self._apply_rebalancing), self._node.carrier):
             return False
@@ -125,9 +126,9 @@ class Rejoiner:
         step(lambda r: r.learning.forget_positions())
         return True
 
-    def note_end(self, learner: Replica) -> None:
+    def note_end(self) -> None:
         """Record that the rejoin is complete and durable."""
         self.progress = None
-        how = "rows" if learner.learning.copy is None else "files"
+        how = "files" if self._has_files else "rows"
         took_s = self._node.now() - self._lost_at
         logger.warning("%s has copied its data in %.1f s, and votes again (by %s)", self._node.name, took_s, how)

@@ -10,7 +10,7 @@ import pytest
 from clusters.storage_cluster import topology
 from support.play_script import play_script
 from support.verifying import verify_replicas
-from timetier.cluster.admin.compare import BEHIND, DIFFERS, UNDECIDED
+from timetier.cluster.admin.compare import BEHIND
 from timetier.cluster.admin.verify import VerifyProgress, VerifyReport, VerifySettings
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.keys import bucket_prefix, split_timeline, timeline_key
@@ -28,6 +28,7 @@ from timetier.cluster.messages import (
     unpack_i64,
 )
 from timetier.cluster.placement.routing import Routing
+from timetier.cluster.scripting.digest_reports import DIFFERS, UNDECIDED
 from timetier.cluster.scripting.effects import Call, CallFailed, Sleep
 
 BUCKETS = 64

@@ -15,7 +15,7 @@ from support import virtual_time
 from support.client_settings import client_settings
 from support.verifying import verify_replicas
 from support.waiting import wait_for
-from timetier.cluster.admin.compare import BEHIND, DIFFERS
+from timetier.cluster.admin.compare import BEHIND
 from timetier.cluster.admin.verify import VerifyReport, VerifySettings
 from timetier.cluster.blocks.link import FORMAT, Block, Link, encode_link
 from timetier.cluster.config.model import StorageConfig
@@ -23,6 +23,7 @@ from timetier.cluster.keys import item_key, split_timeline, system_timeline, tim
 from timetier.cluster.messages import DELETE, PUT, pack_i64
 from timetier.cluster.placement.routing import Routing
 from timetier.cluster.replica.state.rows import log_key, meta_key, prefix_end, rows_prefix, version_of
+from timetier.cluster.scripting.digest_reports import DIFFERS
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.view import View
 from timetier.cluster.storage.rocksdb.engine import RocksEngine

@@ -27,6 +27,7 @@ from timetier.cluster.messages import (
     AskLives,
     CheckpointFiles,
     CheckpointPiece,
+    Digests,
     Value,
     raise_failure,
 )
@@ -465,6 +466,40 @@ def test_a_wrong_timeline_of_the_donor_is_an_alarm_and_no_majority(tmp_path: Pat
     play(RejoiningGroup(tmp_path), scenario)
 
 
+def test_a_copy_of_rows_is_not_replaced_by_the_wrong_timeline_of_the_other_peer(tmp_path: Path) -> None:
+    """Else the two would be a majority for it, and a repair would overwrite the last good copy."""
+
+    async def scenario(group: RejoiningGroup) -> None:
+        key, *_ = await group.fill(range(2))
+        name, engine = row_key(key, item_key(1), 1), group.replica(B).core.engine
+        good = engine.get(name)
+        engine.put(name, good + b"wrong")
+        group.config = group.config.model_copy(update={"rejoin_files_from_mb": None})
+        assert not await group.rejoin()
+        await asyncio.sleep(5)
+        assert group.replica(C).core.engine.get(name) == good
+        (alarm,) = group.storage[C].status()["alarms"]
+        assert f"from {A} differs from {B} in 1 timeline" in alarm
+
+    play(RejoiningGroup(tmp_path), scenario)
+
+
+def test_the_comparison_takes_no_digests_of_a_replaced_process(tmp_path: Path) -> None:
+    """Its folder may be an old one, in which there is nothing to compare."""
+
+    async def scenario(group: RejoiningGroup) -> None:
+        await group.fill(range(1))
+        nothing = Digests([], b"", b"", b"", -1, b"", (1, 1, 0))
+        group.hook = lambda name, message, _: nothing if name == B and isinstance(message, AskDigests) else None
+        await group.rejoin()
+        await asyncio.sleep(5)
+        assert group.storage[C].status()["copy_check"]["buckets_done"] == 0
+        group.hook = lambda *_: None
+        await group.finish()
+
+    play(RejoiningGroup(tmp_path), scenario)
+
+
 def test_the_comparison_resumes_after_restarts_and_ends_under_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -529,6 +564,6 @@ def test_a_move_that_begins_right_after_the_adoption_leads_to_rows(tmp_path: Pat
         await group.move(2, batches=0)
         goes_on.set()
         await group.finish()
-        assert (group.count("rejoins"), group.count("rejoins_by_files"), group.count("copy_checks")) == (2, 1, 0)
+        assert (group.count("rejoins"), group.count("rejoins_by_files"), group.count("copy_checks")) == (2, 1, 1)
 
     play(MovingGroups(tmp_path), scenario)

@@ -257,28 +257,27 @@ def test_two_replicas_that_lost_their_data_do_not_vote(tmp_path: Path) -> None:
 
 
 @pytest.mark.medium
-def test_a_learner_votes_only_after_a_whole_comparison_with_one_peer(tmp_path: Path) -> None:
+def test_a_learner_votes_before_it_is_compared_and_never_gives_the_comparison_up(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
-        *peers, lost = cluster.names
-        failing, asked = set(peers), set()
+        donor, third, lost = cluster.names
 
         def intercept(node: str, message: Message) -> None:
-            if isinstance(message, AskDigests) and node in failing:
-                asked.add(node)
+            if isinstance(message, AskDigests) and node == third:
                 raise Unavailable("no digests")
 
         await cluster.table.append("alice", b"first")
-        await cluster.stop_nodes(lost)
-        shutil.rmtree(tmp_path / lost)
         cluster.intercept = intercept
-        await cluster.start(wait=False)
+        await cluster.restart(lost, wiped=True)
         await asyncio.sleep(60)
-        assert asked == failing and cluster.storage[lost].status()["rejoin"]["phase"] == "verifying"
-        await cluster.stop_nodes(peers[1])
-        failing.clear()
-        await asyncio.sleep(30)
+        await cluster.restart(lost)
+        check = cluster.storage[lost].status()["copy_check"]
+        assert (check["donor"], check["peer"], check["buckets_done"]) == (0, 1, 0)
+        await cluster.stop_nodes(donor)
         await cluster.table.append("alice", b"second")
         assert await cluster.values("alice") == [b"first", b"second"]
+        cluster.intercept = lambda _node, _message: None
+        await wait_for(lambda: "copy_check" not in cluster.storage[lost].status(), "the comparison ends")
+        assert cluster.storage[lost].counters.totals["copy_checks"] == 1
 
     play(tmp_path, steps)
 

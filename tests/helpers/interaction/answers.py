@@ -17,7 +17,6 @@ from timetier.cluster.messages import (
     AcceptedList,
     Ballot,
     Checked,
-    Digests,
     Message,
     Settled,
     Versions,
@@ -57,9 +56,6 @@ def answer_text(message: Message) -> str:
             return _checked_text(message)
         case AcceptedList():
             return _accepted_text(message)
-        case Digests():
-            versions = zip(message.timelines, unpack_i64(message.versions), strict=True)
-            return "; ".join(f"{timeline_text(key)} as of {version}" for key, version in versions)
         case _:
             return type(message).__name__
 

@@ -8,7 +8,6 @@ from typing import Any
 from timetier.cluster.messages import (
     DELTA,
     AskAccepted,
-    AskDigests,
     AskVersions,
     BlockRead,
     Check,
@@ -44,8 +43,6 @@ def question_text(message: Message) -> str:
             return f"block of {file}"
         case AskAccepted():
             return "what was promised and accepted"
-        case AskDigests(timelines=timelines):
-            return "digests" + (f" of {', '.join(map(timeline_text, timelines))}" if timelines else "")
         case _:
             return type(message).__name__
 

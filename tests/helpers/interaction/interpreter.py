@@ -56,7 +56,8 @@ from timetier.cluster.messages import (
     PUT,
     WIPE,
     AskAccepted,
-    AskDigests,
+    AskChanged,
+    AskChosen,
     AskVersions,
     BlockRead,
     Check,
@@ -267,7 +268,7 @@ class Interpreter:
                 replica.write(now, self._tokens, message)
             elif isinstance(message, Settle):
                 replica.settle(now, self._tokens, message)
-            elif isinstance(message, AskVersions | Check | AskAccepted | AskDigests):
+            elif isinstance(message, AskVersions | Check | AskAccepted | AskChanged | AskChosen):
                 ask(replica, now, self._tokens, message)
         except Unavailable as error:
             self._say(f"r{number} refuses: {error.message}")

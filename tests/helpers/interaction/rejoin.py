@@ -14,9 +14,6 @@ from interaction.group import ManualGroup
 
 T = TypeVar("T")
 
-BYTES_PER_S = 1e9
-SHORT_S = 0.001  # pauses up to this length limit the rate; longer ones wait for messages of a peer
-
 
 class ScriptedRejoin(ManualScriptRunner):
     """One rejoin in one life of a replica. A wait for messages lasts until the next `rejoin` command."""
@@ -29,7 +26,7 @@ class ScriptedRejoin(ManualScriptRunner):
         self._peers = {peer: f"r{peer}" for peer in self._replica.core.peers}
         self._progress = RejoinProgress()
         self._left: Script[None] | None = Rejoin(
-            self._step, self._now, self._peers, BYTES_PER_S, self._progress
+            self._step, self._now, self._peers, lambda _: 0.0, self._progress
         ).script()
 
     @property
@@ -50,8 +47,6 @@ class ScriptedRejoin(ManualScriptRunner):
         return script
 
     def slept(self, seconds: float) -> float | None:
-        if seconds < SHORT_S:
-            return self._now()
         self.say(
             f"{self.name} is {self._progress.phase}" + (f": {self._progress.reason}" if self._progress.reason else "")
         )

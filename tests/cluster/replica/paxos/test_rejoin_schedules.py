@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-import pytest
+from typing import Any
+
 from interaction.calls import ManualScriptRunner
 from interaction.interpreter import Interpreter
 from interaction.text import owner_key
+from support.play_script import play_script
 from timetier.cluster.keys import item_key
-from timetier.cluster.messages import POINT, AcceptedList, Check, Digests, Life, Message, pack_i64, pack_u32
-from timetier.cluster.storage.rejoin.script import SETTLE_ROUNDS
+from timetier.cluster.messages import POINT, AcceptedList, Check, Life, Message, pack_i64, pack_u32
+from timetier.cluster.scripting.effects import Call, Sleep
+from timetier.cluster.storage.catch_up import catch_up
 
 
 def play(interpreter: Interpreter, script: str) -> str:
@@ -67,8 +70,6 @@ def test_a_learner_proposes_nothing_not_even_for_a_chore() -> None:
         rejoin r2
         answer r1
         sync r2
-        answer r1
-        sync r2
         state alice
         """,
     )
@@ -102,7 +103,6 @@ def test_a_timeline_whose_only_entry_was_fetched_just_before_a_crash_is_found_by
         sync r2
         rejoin r2
         answer r1
-        answer r1
         crash r2 keep=all
         start r2
         greet
@@ -114,7 +114,6 @@ def test_a_timeline_whose_only_entry_was_fetched_just_before_a_crash_is_found_by
         greet
         rejoin r0
         answer r1
-        answer r2
         answer r2
         state alice
         read alice r0 r1
@@ -195,23 +194,33 @@ def test_a_learner_asks_anew_for_an_entry_that_its_peer_has_forgotten_to_be_chos
     assert "knows of [v] @100=v at 0.r0.i1.b1" in play(interpreter, "state alice")
 
 
-def test_a_learner_that_can_be_compared_with_no_peer_has_the_last_entry_settled() -> None:
+def test_a_learner_that_can_be_compared_with_no_peer_votes_and_they_catch_up_with_it() -> None:
     """It was sent a state as of entry 21, which r0 and r1 do not know to be chosen, and has nothing as of entry 20."""
     interpreter = Interpreter()
     play(interpreter, FORGETS + "deliver r2->r0 Fetch\ndeliver r0->r2" + RESTART)
     said = play(interpreter, "state alice")
     assert "r0 r1: chosen 20 at 0.r0.i1.b1, accepted [v]" in said
     assert "r2: learning, chosen 21 at 0.r0.i1.b1, floor 21" in said
-    play(interpreter, "sync r2\nrejoin r2\nanswer r1")
-    for _ in range(SETTLE_ROUNDS - 1):
-        assert "r2 asks r1: digests of alice" in play(interpreter, "answer r1\nrejoin r2"), "it may still be told"
-    assert "r2 asks r1: settle alice/21" in play(interpreter, "answer r1\nrejoin r2")
-    assert "r1 answers r2" in play(interpreter, "answer r1\nstabilize r0 r1")
-    assert "r2 is voting" in play(interpreter, "answer r1")
+    assert "r2 is voting" in play(interpreter, "sync r2\nrejoin r2\nanswer r1")
+    group = interpreter.group
+
+    def step(work: Any) -> Any:
+        found = work(group.replica(1))
+        group.after_step(1)
+        return found
+
+    def carry_out(effect: list[Call] | Sleep) -> list[Message]:
+        answers: list[Message] = []
+        for call in effect if isinstance(effect, list) else ():
+            interpreter._ask(2, "r1", call.message, answers.append)
+        play(interpreter, "stabilize\ntick 10ms r1")
+        return answers
+
+    assert play_script(catch_up(step, lambda: group.members[1].now, 2, "r2"), carry_out) == 1
+    assert group.replica(1).core.timeline(owner_key("alice")).chosen == 21
 
 
-@pytest.mark.parametrize(("phase", "peer"), [("copying", 0), ("verifying", 1)])
-def test_a_learner_takes_no_answer_of_another_life_than_the_one_that_was_fenced(phase: str, peer: int) -> None:
+def test_a_learner_takes_no_answer_of_another_life_than_the_one_that_was_fenced() -> None:
     """A process of a peer that was replaced meanwhile may still run, and its folder may be an old one."""
     interpreter = Interpreter()
     play(
@@ -227,19 +236,12 @@ def test_a_learner_takes_no_answer_of_another_life_than_the_one_that_was_fenced(
         rejoin r2
         """,
     )
-    if phase == "verifying":
-        play(interpreter, "answer r0\nstabilize\nrejoin r2\nanswer r1")
-    asker, at, question = interpreter.questions(f"r{peer}")[0]
-    old: Life = (peer, 1, 0)
-    empty: dict[str, Message] = {
-        "copying": AcceptedList([], b"", [], [], [], -1, b"", old),
-        "verifying": Digests([], b"", b"", b"", -1, b"", old),
-    }
-    said = answer_by_hand(interpreter, asker, at, empty[phase])
-    assert f"r2 is {phase}: r{peer}: responded as incarnation {old}" in said
-    said = play(interpreter, "rejoin r2")
-    assert f"r2 asks r{peer}: " in said
-    assert interpreter.questions(f"r{peer}")[0][2] == question, "and so it goes on where it was"
+    asker, at, question = interpreter.questions("r0")[0]
+    old: Life = (0, 1, 0)
+    said = answer_by_hand(interpreter, asker, at, AcceptedList([], b"", [], [], [], -1, b"", old))
+    assert f"r2 is copying: r0: responded as incarnation {old}" in said
+    assert "r2 asks r0: " in play(interpreter, "rejoin r2")
+    assert interpreter.questions("r0")[0][2] == question, "and so it goes on where it was"
 
 
 def answer_by_hand(interpreter: Interpreter, asker: ManualScriptRunner, at: int, message: Message) -> str:

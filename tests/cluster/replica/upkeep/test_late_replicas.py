@@ -7,7 +7,6 @@ knowing [a], it could replace it.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from contextlib import suppress
 
@@ -290,7 +289,7 @@ def test_a_replica_that_lost_its_data_has_its_peers_know_of_a_seal_before_it_cop
     groups.lose((0, FIRST), hears=False)
     replica, nodes = groups.replica((0, FIRST)), {peer: f"storage-0-{peer}" for peer in (SECOND, THIRD)}
     assert replica.handover.growth is None
-    rejoin = Rejoin(lambda work: work(replica), lambda: groups.groups[0].now, nodes, math.inf, RejoinProgress())
+    rejoin = Rejoin(lambda work: work(replica), lambda: groups.groups[0].now, nodes, lambda _: 0.0, RejoinProgress())
     groups.drive(rejoin.agree(lambda _: groups.apply((0, FIRST), learns=True)))
     assert {groups.replica((0, number)).handover.growth for number in range(3)} == {groups.growth}
 

@@ -15,7 +15,6 @@ from groups.cold_links import commit, link_of
 from groups.replica_group import ReplicaGroup, key_of, write_message
 from groups.scripted_group import ALICE, BUCKET, FIRST, SECOND, SYSTEM, THIRD, ScriptedGroup, open_accept, rid
 from support.client_settings import client_settings
-from timetier.cluster.admin.compare import DIFFERS, EQUAL, DigestReport, verdict
 from timetier.cluster.keys import MIN_TIMESTAMP, item_key
 from timetier.cluster.messages import (
     DELETE,
@@ -49,6 +48,7 @@ from timetier.cluster.replica.state.rows import (
 )
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.replica.state.trim_queue import SWEPT_KEY
+from timetier.cluster.scripting.digest_reports import DIFFERS, EQUAL, DigestReport, verdict
 from timetier.cluster.scripting.view import View
 from timetier.cluster.timelines.deleted_spans import DeletedSpan, span_key
 from timetier.cluster.timelines.request_stamps import LAST_STAMP, stamp_at, stamp_of

@@ -1,9 +1,10 @@
-"""A purge ends, and so does the rejoin that it waits for, even if writers make work faster than it is done."""
+"""A purge ends, and so does the comparison after a rejoin, even if writers make work faster than it is done."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,17 +19,16 @@ from timetier.cluster.messages import (
     WIPE,
     AskDigests,
     Digests,
-    Entries,
-    State,
     Written,
     pack_i64,
     unpack_i64,
 )
+from timetier.cluster.replica.state.copy_record import CopyRecord
 from timetier.cluster.replica.state.held_versions import HOLD_S
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.replica.upkeep import maintenance
 from timetier.cluster.scripting.effects import Call, Sleep
-from timetier.cluster.storage.rejoin.script import Rejoin, RejoinProgress
+from timetier.cluster.storage.copy_check import CopyCheck
 from timetier.cluster.timelines.deleted_spans import span_key
 
 SETTINGS = ReplicaSettings(log_keep_s=600.0, slice_rows=3)
@@ -175,35 +175,30 @@ def test_arriving_buckets_do_not_multiply_the_tasks_that_wait() -> None:
     assert pending[0] == pending[-1] >= len(TIMELINES)
 
 
-def verify_beside(deletion: tuple[int, bytes]) -> RejoinProgress:
-    """Have the third replica compare itself with the first, while each step is followed by a deletion."""
-    group, progress = BusyGroup(), RejoinProgress()
+def verify_beside(deletion: tuple[int, bytes]) -> None:
+    """Have the third replica compare itself with the first, while each request is followed by a deletion."""
+    group = BusyGroup()
     group.rewrite(b"stays", at=100)
     group.run(0.1)
-    # Like a replica that rejoins, it gets only what it fetches.
-    group.holds = lambda _source, target, message: target == THIRD and not isinstance(message, Entries | State)
-
-    def step(work: Callable[[Any], Any]) -> Any:
-        found = work(group.slow)
-        group.pump(THIRD)
-        return found
+    node: Any = SimpleNamespace(name=str(THIRD), peers=lambda: {FIRST: str(FIRST), SECOND: str(SECOND)})
+    check, record = CopyCheck(node, life=node, steps=node), CopyRecord(SECOND, 1, 0, unproven={ALICE: False})
 
     def carry_out(effect: list[Call] | Sleep) -> Any:
-        assert group.chosen(FIRST) < 100, "the comparison does not end"
+        assert isinstance(effect, list) and group.chosen(FIRST) < 100, "the comparison does not end"
+        assert not any(record.unproven.values()), "the replicas are equal"
         group.rewrite(b"x", deletion)
         group.run(0.02)
-        found = group.now if isinstance(effect, Sleep) else [group.call(FIRST, call.message) for call in effect]
+        found = [group.call(int(call.node), call.message) for call in effect]
         group.rewrite(b"y", deletion)
         return found
 
-    assert play_script(Rejoin(step, lambda: group.now, {FIRST: "peer"}, 0, progress)._verify(FIRST), carry_out)
-    return progress
+    while record.unproven:
+        play_script(check._compare_again(group.slow, record), carry_out)
 
 
 def test_a_rejoin_verifies_a_timeline_that_is_cleared_again_and_again() -> None:
     for deletion in (CLEAR, SHORTEN):
-        progress = verify_beside(deletion)
-        assert (progress.verified, progress.mended) == (1, 0)
+        verify_beside(deletion)
 
 
 def test_a_held_timeline_keeps_its_deleted_rows_only_until_a_purge_or_for_a_while() -> None:
