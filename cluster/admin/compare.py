@@ -1,10 +1,4 @@
-"""Decides from digests whether the replicas of a group agree on one timeline. *Pure*.
-
-Each replica reports a digest of everything it holds, at some version of the timeline and some version of the bucket's
-cold links. Digests can be compared only where both versions match. While writes and the sink continue, they often don't
-match at first; so a timeline is requested again until there is a verdict or the rounds are used up. What could not be
-compared is never counted as equal.
-"""
+"""Says which replicas are right about a timeline that was not found equal (`scripting/digest_reports.py`). *Pure*."""
 
 from __future__ import annotations
 
@@ -13,30 +7,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from ..keys import is_parts_table, main_table, split_timeline
+from ..scripting.digest_reports import DIFFERS, UNDECIDED, DigestReport, comparable_reports
 from ..support.majority import is_majority
-from ..timelines.digest_parts import NO_WIPED, comparable
 
-EQUAL, DIFFERS, BEHIND, UNDECIDED = "equal", "differs", "behind", "undecided"
-UNKNOWN_VERSION = -1
-
-
-@dataclass(frozen=True, slots=True)
-class DigestReport:
-    """One replica's report on a timeline.
-
-    `version`: the version that it is about, -1 if unknown. `system`: the version of the bucket's cold links. `digest`:
-    16 bytes. `donor`: the peer of which the replica is an unchecked copy, or -1. `wiped`: see `Digests`.
-    """
-
-    version: int
-    system: int
-    digest: bytes
-    donor: int = -1
-    wiped: int = NO_WIPED
-
-    @property
-    def known(self) -> bool:
-        return self.version != UNKNOWN_VERSION
+BEHIND = "behind"
 
 
 @dataclass(slots=True)
@@ -83,11 +57,11 @@ class Difference:
         if self.kind == DIFFERS and self.outliers:
             others = _listed(r for r in sorted(self.reports) if r not in self.outliers)
             return f"replica {numbers} differs from {others}"
-        if self.kind == DIFFERS and (copies := _copies(_comparable(self.reports))):
+        if self.kind == DIFFERS and (copies := _copies(comparable_reports(self.reports))):
             donor = self.reports[copies[0]].donor
             return f"replica {copies[0]} is a copy of replica {donor}, so no majority decides which is right"
         if self.kind == DIFFERS:
-            distinct = len({report.digest for report in _comparable(self.reports).values()})
+            distinct = len({report.digest for report in comparable_reports(self.reports).values()})
             return (
                 "all replicas differ" if distinct > 2 else "two replicas differ, and no majority decides which is right"
             )
@@ -98,16 +72,6 @@ def _listed(numbers: Iterable[int]) -> str:
     return " and ".join(map(str, numbers))
 
 
-def _comparable(reports: Mapping[int, DigestReport]) -> dict[int, DigestReport]:
-    """Return the reports that are known, with their digests reduced to the comparable parts."""
-    found: dict[int, DigestReport] = {}
-    for versions in {(answer.version, answer.system) for answer in reports.values() if answer.known}:
-        alike = {r: answer for r, answer in reports.items() if (answer.version, answer.system) == versions}
-        digests = comparable([answer.digest for answer in alike.values()])
-        found |= {r: replace(answer, digest=digest) for (r, answer), digest in zip(alike.items(), digests, strict=True)}
-    return {r: found[r] for r in reports if r in found}
-
-
 def _copies(reports: Mapping[int, DigestReport]) -> list[int]:
     """Return the replicas that agree with a peer whose files they have copied: they would repeat its errors."""
     return [r for r, one in reports.items() if one.donor in reports and reports[one.donor].digest == one.digest]
@@ -115,24 +79,12 @@ def _copies(reports: Mapping[int, DigestReport]) -> list[int]:
 
 def trusting(difference: Difference, trusted: int) -> Difference:
     """Return a difference with the `trusted` replica as its source, if no majority has decided it."""
-    reports = _comparable(difference.reports)
+    reports = comparable_reports(difference.reports)
     if difference.kind != DIFFERS or difference.outliers or (right := reports.get(trusted)) is None:
         return difference
     alike = [r for r, one in sorted(reports.items()) if (one.version, one.system) == (right.version, right.system)]
     outliers = tuple(r for r in alike if reports[r].digest != right.digest)
     return replace(difference, outliers=outliers, source=trusted) if outliers else difference
-
-
-def verdict(reports: Mapping[int, DigestReport], asked: int) -> str:
-    """Return EQUAL, DIFFERS or UNDECIDED for the reports of `asked` replicas on one timeline."""
-    known = list(_comparable(reports).values())
-    digests: dict[tuple[int, int], set[bytes]] = {}
-    for answer in known:
-        digests.setdefault((answer.version, answer.system), set()).add(answer.digest)
-    if any(len(found) > 1 for found in digests.values()):
-        # An outlier can be identified only when all replicas have reported the same version.
-        return DIFFERS if len(digests) == 1 and len(known) == asked else UNDECIDED
-    return EQUAL if len(digests) == 1 and len(known) == asked else UNDECIDED
 
 
 def conclusion(group: int, timeline: bytes, reports: dict[int, DigestReport], target: int, replicas: int) -> Difference:
@@ -141,7 +93,7 @@ def conclusion(group: int, timeline: bytes, reports: dict[int, DigestReport], ta
     `reports`: the last reports of each replica. `target`: the version that at least one replica had when the comparison
     began. `replicas`: number in the group, of which a majority decides what is right.
     """
-    current = {r: answer for r, answer in _comparable(reports).items() if answer.version >= target}
+    current = {r: answer for r, answer in comparable_reports(reports).items() if answer.version >= target}
     lagging = tuple(sorted(r for r, answer in reports.items() if answer.known and answer.version < target))
     distinct: dict[tuple[int, int], set[bytes]] = {}
     for answer in current.values():

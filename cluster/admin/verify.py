@@ -36,8 +36,6 @@ from ..messages import (
     Message,
     Pong,
     RepairTimelines,
-    pack_i64,
-    unpack_i64,
 )
 from ..node_names import in_tiers
 from ..placement.bucket_set import BucketSet
@@ -45,16 +43,16 @@ from ..placement.rebalancing import Rebalancing
 from ..placement.routing import Routing
 from ..placement.topology import Topology
 from ..scripting.bucket_ownership import served_between
+from ..scripting.digest_reports import DIFFERS, EQUAL, Comparison, DigestReport, reports_in
 from ..scripting.drive import drive
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ..scripting.replicas import Patience, Query, outcome_of
 from ..scripting.shares import ProgressSum, Runner, Share, Site
 from ..scripting.view import View
 from ..support.backoff import Backoff
-from ..timelines.digest_parts import NO_WIPED, wiped_to_ask_with
-from .compare import BEHIND, DIFFERS, EQUAL, Difference, DigestReport, conclusion, trusting, verdict
+from ..timelines.digest_parts import DIGEST_BYTES
+from .compare import BEHIND, Difference, conclusion, trusting
 
-DIGEST_BYTES = 16
 _END = b"\xff" * 8  # after every timeline key
 _LIVES_S = 3.0  # time-out of a query that replicas answer at once
 _IDLE_ROUNDS = 20  # consecutive rounds without progress, after which buckets that keep moving are left out
@@ -230,7 +228,7 @@ class _Comparison:
         self.served = self.left  # buckets that all live replicas have served since the comparison of the group began
         self.growth = routing.topology.growth  # the latest state that any replica has reported
         self.first: dict[int, Rebalancing | None] = {}  # states of the replicas when the comparison of the group began
-        self.wiped: dict[bytes, int] = {}  # for timelines of the current page: see `AskDigests`
+        self.comparison = Comparison()  # of the current page
         self.given_up: set[int] = set()  # groups with too few live replicas
 
     def run(self) -> Script[VerifyReport]:
@@ -286,7 +284,7 @@ class _Comparison:
                 break
             end = min(_end_of(page) for page in pages.values())
             yield from self._update_served()
-            reports = self._reports_in(pages, end)
+            reports = self._reports_until(pages, end)
             yield from self._compare(reports)
             last = bucket_of(end) if end < _END else len(self.left)
             self.left[bucket_of(self.at) : last] &= ~self.served[bucket_of(self.at) : last]
@@ -365,12 +363,9 @@ class _Comparison:
         for chunk in _chunks(sorted(at), self.settings.by_name):
             names, answers = chunk, dict[int, Digests]()
             while not answers and self.live and (names := self._still_here(names)):
-                query = AskDigests(bucket_of(names[0]), b"", names, pack_i64([at[name] for name in names]))
-                if self.wiped:
-                    query.wiped = pack_i64([self.wiped.get(name, NO_WIPED) for name in names])
-                answers = yield from self._ask_all(query)
+                answers = yield from self._ask_all(self.comparison.request(names, [at[name] for name in names]))
             for replica, answer in answers.items():
-                for name, reported in _rows(answer):
+                for name, reported in reports_in(answer).items():
                     if name in found:
                         found[name][replica] = reported
         return found
@@ -379,11 +374,11 @@ class _Comparison:
         """Return the timelines that have not moved to another group."""
         return [name for name in names if self.served[bucket_of(name)]]
 
-    def _reports_in(self, pages: Mapping[int, Digests], end: bytes) -> dict[bytes, Reports]:
+    def _reports_until(self, pages: Mapping[int, Digests], end: bytes) -> dict[bytes, Reports]:
         """Return the wanted timelines of the pages up to `end`, with each replica's report on them."""
         found: dict[bytes, Reports] = {}
         for replica, page in pages.items():
-            for name, reported in _rows(page):
+            for name, reported in reports_in(page).items():
                 bucket = bucket_of(name)
                 if not (self.left[bucket] and self.served[bucket]):
                     continue
@@ -395,7 +390,7 @@ class _Comparison:
 
     def _compare(self, reports: dict[bytes, Reports]) -> Script[None]:
         """Compare the timelines of a page, repair if requested, and count."""
-        self.wiped = {}
+        self.comparison = Comparison()
         differences = yield from self._judge(reports)
         for replica in self.live:
             if self._node(replica) == self.settings.trusted:
@@ -451,23 +446,16 @@ class _Comparison:
         """Record differences, and the `last` reports on the rest. Return the timelines that are still undecided."""
         undecided = []
         for name, answers in reports.items():
-            found = verdict(answers, len(self.live))
+            found = self.comparison.judge(name, answers, len(self.live))
             if found == EQUAL and next(iter(answers.values())).version >= target[name]:
                 continue
-            if found == DIFFERS and not self._raise_wiped(name, answers):
+            if found == DIFFERS:
                 replicas = self.routing.topology.storage_replicas
                 differences[name] = conclusion(self.group, name, answers, 0, replicas)
                 continue
             last[name] = {r: a for r, a in {**last.get(name, {}), **answers}.items() if r in self.live}
             undecided.append(name)
         return undecided
-
-    def _raise_wiped(self, name: bytes, reports: Reports) -> bool:
-        """Return True if dropped tombstones may explain a difference; the next requests leave them out."""
-        asked = self.wiped.get(name, NO_WIPED)
-        if (wiped := wiped_to_ask_with([report.wiped for report in reports.values()], asked)) > asked:
-            self.wiped[name] = wiped
-        return wiped > asked
 
     # ---- repairing
 
@@ -519,14 +507,6 @@ def bar_from_caches(
 def _is_gone(past: Reports, before: Reports, target: int) -> bool:
     """Return whether a replica that had reached the target can no longer report it, so a later one is needed."""
     return any(not reported.known and r in before and before[r].version >= target for r, reported in past.items())
-
-
-def _rows(page: Digests) -> Iterator[tuple[bytes, DigestReport]]:
-    versions, systems = unpack_i64(page.versions), unpack_i64(page.systems)
-    wiped = dict(zip(page.timelines, unpack_i64(page.wiped), strict=False))
-    for at, name in enumerate(page.timelines):
-        digest = page.digests[at * DIGEST_BYTES : (at + 1) * DIGEST_BYTES]
-        yield name, DigestReport(versions[at], systems[at], digest, page.donor, wiped.get(name, NO_WIPED))
 
 
 def _end_of(page: Digests) -> bytes:
