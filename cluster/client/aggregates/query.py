@@ -13,9 +13,11 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from ...errors import InvalidRequest, TooLarge
 from ...keys import MAX_BATCH_ITEMS, MAX_TIMESTAMP, TEXT_OR_BYTES, split_item_key
 from ...support.durations import parse_duration
-from ...timelines.times import is_digits
+from ...support.iso_times import NS_PER_SECOND
+from ...timelines.times import Instant, is_bare_date, is_digits, timestamp_of
 from ...transport.table_unit import TableUnit
 from ..arguments import page_queries
+from ..bounds import Bound, span_to_read
 
 MAX_PERIODS = 100_000  # of all owners, and once for each field: the result is held in memory, and sent in one piece
 MAX_FIELDS = 32
@@ -67,6 +69,21 @@ def owners_by_timeline(table: bytes, buckets: int, owners: Any) -> dict[bytes, A
     return found
 
 
+def span_in_zone(
+    unit: TableUnit, zone: str | ZoneInfo | None, since: Bound | None, after: Bound | None, before: Bound | None
+) -> tuple[bytes, bytes]:
+    """Like `span_to_read`, but a date begins when that day of the `zone` does, so that no period is cut off."""
+
+    def local(name: str, bound: Bound | None, shift_ns: int = 0) -> Any:
+        second = timestamp_of(bound, 1, name) if zone is not None and is_bare_date(bound) else None
+        if second is None or not _EARLIEST_S < second < _LATEST_S:
+            return bound
+        start = _start_of((_EPOCH + second * _SECOND).date(), zone_named(_name_of(zone)))
+        return Instant(start * NS_PER_SECOND + shift_ns)
+
+    return span_to_read(unit, local("since", since), local("after", after, -1), local("before", before))
+
+
 def checked_query(
     unit: TableUnit,
     has_times: bool,
@@ -80,9 +97,7 @@ def checked_query(
 ) -> AggregateQuery:
     """Raises InvalidRequest, or TooLarge if the bounds alone show that there are too many periods."""
     length = _checked_every(every, unit.per_second, has_times)
-    name = zone.key if isinstance(zone, ZoneInfo) else "UTC" if zone in (None, UTC) else zone
-    if not isinstance(name, str) or len(name) > _MAX_NAME_CHARS:
-        raise _unknown_zone(zone)
+    name = _name_of(zone)
     if zone is not None and not isinstance(length, str):
         raise InvalidRequest(f'a zone needs every="day" or "month": every={every!r:.80} does not follow a calendar')
     query = AggregateQuery(unit, owners, *span, length, name, _checked_fields(fields), counts_bad)
@@ -128,6 +143,13 @@ def _checked_fields(fields: Any) -> list[str]:
         if not isinstance(name, str) or len(name) > _MAX_NAME_CHARS or not name.isprintable():
             raise InvalidRequest(f"field {name!r:.80}: pass a name of at most {_MAX_NAME_CHARS} printable characters")
     return list(dict.fromkeys(names))
+
+
+def _name_of(zone: str | ZoneInfo | None) -> str:
+    name = zone.key if isinstance(zone, ZoneInfo) else "UTC" if zone in (None, UTC) else zone
+    if not isinstance(name, str) or len(name) > _MAX_NAME_CHARS:
+        raise _unknown_zone(zone)
+    return name
 
 
 def _unknown_zone(zone: object) -> InvalidRequest:

@@ -13,7 +13,7 @@ from aiohttp import web
 from msgspec import UNSET, UnsetType
 
 from ...blocks.link import horizon_key
-from ...client.aggregates.query import checked_query, owners_by_timeline
+from ...client.aggregates.query import checked_query, owners_by_timeline, span_in_zone
 from ...client.aggregates.results import Period
 from ...client.arguments import checked_if_version, checked_limit, item_address, item_queries, page_queries, timeline_of
 from ...client.batches import Batch, Operation
@@ -464,13 +464,14 @@ async def aggregate(request: Request) -> types.Periods:
     """
     body, table = request.body, request.table
     names = [split(owner)[0] or owner for owner in _owners(request, body.owners)]
+    zone = None if body.zone is UNSET else body.zone
     query = checked_query(
         unit_of(table),
         table.policy.has_times,
         owners_by_timeline(table.name.encode(), request.store.buckets, names),
-        _span_in(request, body),
+        span_in_zone(unit_of(table), zone, _time(body.since), _time(body.after), _time(body.before)),
         None if body.every is UNSET else body.every,
-        None if body.zone is UNSET else body.zone,
+        zone,
         body.fields,
         counts_bad=body.bad_values == "return",
     )
@@ -669,7 +670,7 @@ def _span(query: types.SpanQuery) -> dict[str, Any]:
     }
 
 
-def _span_in(request: Request, part: types.PageOf | types.AggregateBody) -> tuple[bytes, bytes]:
+def _span_in(request: Request, part: types.PageOf) -> tuple[bytes, bytes]:
     return span_to_read(unit_of(request.table), _time(part.since), _time(part.after), _time(part.before))
 
 

@@ -277,7 +277,7 @@ class AggregateBody(Strict):
     """What to aggregate.
 
     `every` is `day` or `month` in a `zone` (UTC by default); or a duration such as `15m` or `1h`, or an integer in the
-    table's unit, both counted from 1970 in UTC. Without it each owner has one period.
+    table's unit, both counted from 1970 in UTC. Without it each owner has one period. A date is a day of the zone.
 
     `fields` are keys at the top level of values that are JSON objects. They may hold numbers, and decimal text such as
     "12.50". A missing or null field is left out. Any other value fails the request, unless `bad_values` is `return`.

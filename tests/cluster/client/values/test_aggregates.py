@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pickle
-from datetime import datetime
+from datetime import date, datetime
 from decimal import Decimal
+from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -32,6 +33,15 @@ def test_the_result_goes_into_frames_in_one_call(store: timetier.Store, owner: s
     for frame in (days.to_pandas(), days.to_polars(), pickle.loads(pickle.dumps(days)).to_pandas()):
         assert {name: list(frame[name]) for name in expected} == expected
     assert list(table.aggregate([], fields=fields).to_pandas()) == days.to_arrow().column_names
+
+
+@pytest.mark.parametrize("lower", ["since", "after"])
+@pytest.mark.parametrize("zone", ["Europe/Berlin", "America/Havana"])
+def test_dates_as_bounds_take_whole_days_of_the_zone(store: timetier.Store, owner: str, zone: str, lower: str) -> None:
+    table, start = store.table("t"), int(datetime(2024, 4, 29, tzinfo=ZoneInfo(zone)).timestamp())
+    table.put_many([(owner, (start + hour * 3_600) * 1_000_000, b"") for hour in range(6 * 24)])
+    bounds: dict[str, Any] = {lower: "2024-05-01", "before": date(2024, 5, 3)}
+    assert [day.count for day in table.aggregate(owner, every="day", zone=zone, **bounds)] == [24, 24]
 
 
 def test_a_bad_value_is_named_or_counted(store: timetier.Store, owner: str) -> None:
