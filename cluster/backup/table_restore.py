@@ -41,8 +41,7 @@ from ..messages import PUT, WIPE
 from ..scripting.drive import drive
 from ..scripting.view import View
 from ..support.formatting import instant
-from ..timelines.chunks import MIN_CHUNK_KEY_BYTES, REFERENCE, is_in_chunks
-from ..timelines.heads import checksum_of, head_of, length_of
+from ..timelines.heads import MIN_CHUNK_KEY_BYTES, REFERENCE, checksum_of, head_of, is_in_chunks, length_of
 from ..timelines.packed_items import Item
 from ..transport.current_versions import current_versions
 from ..transport.read_requests import PageResults, ReadQueries

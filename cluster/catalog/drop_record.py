@@ -22,9 +22,10 @@ from ..keys import item_key
 from ..messages import DELETE, ONLY_REPLAY, PUT
 from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
-from ..timelines.fences import NO_ITEM_KEY, new_fence_id
+from ..timelines.fences import NO_ITEM_KEY
 from ..timelines.internal import Internal
 from ..timelines.packed_items import Item
+from ..timelines.request_stamps import FENCE
 from ..transport.keyed_writes import IdempotencyKey
 from ..transport.reads_and_writes import WriteRequest, write
 from ..transport.records import update
@@ -148,7 +149,7 @@ class DropRecord:
             # Attempts that stopped each other at once would never end, so the other one gets some time first.
             self._meetings += 1
             yield Sleep(self._view.back_off_s(self._meetings))
-            fences = [_empty_write(one, -1, new_fence_id(self._view.random)) for one in stored.timelines]
+            fences = [_empty_write(one, -1, FENCE.random_id(self._view.random)) for one in stored.timelines]
             for outcome in (yield from write(self._view, fences, self._timeout_s, any_time=True)):
                 if isinstance(outcome, TimeTierError):
                     raise outcome

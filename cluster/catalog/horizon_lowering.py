@@ -45,7 +45,7 @@ from ..scripting.effects import Script, Sleep, reason_of
 from ..scripting.replicas import OF_CLIENTS
 from ..scripting.view import View
 from ..timelines.erasures import ErasedOwner
-from ..timelines.fences import new_expiry_id
+from ..timelines.request_stamps import EXPIRY
 from ..transport.reads_and_writes import WriteRequest, write
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import erase_request
@@ -221,7 +221,7 @@ class _Lowering:
             view.remember_all(timelines, [one.version for one in found])
             requests = [erase_request(key, b"", timestamp_floor(horizons[bucket_of(key)]), -1) for key in timelines]
             for request in requests:
-                request.request_id = new_expiry_id(view.random)
+                request.request_id = EXPIRY.random_id(view.random)
             written = yield from self._send(requests)
             overtaken.update(bucket_of(key) for key in timelines if key not in written)
         return overtaken

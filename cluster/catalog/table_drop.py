@@ -29,7 +29,7 @@ from ..scripting.replicas import OF_CLIENTS
 from ..scripting.view import View
 from ..support.backoff import Backoff
 from ..support.public_names import public
-from ..timelines.fences import new_fence_id
+from ..timelines.request_stamps import FENCE
 from ..transport.reads_and_writes import WriteRequest, write
 from ..transport.write_requests import OutdatedGuard, wipe_of
 from .drop_links import BucketLinks, note_files, read_links, without_blocks
@@ -199,7 +199,7 @@ class _Drop:
         if left and self._record is not None:
             yield from self._record.require_unanswered()
         while left:
-            requests, left = [replace(one, request_id=new_fence_id(view.random)) for one in left], []
+            requests, left = [replace(one, request_id=FENCE.random_id(view.random)) for one in left], []
             outcomes = yield from write(view, requests, view.settings.timeout_s)
             for request, outcome in zip(requests, outcomes, strict=True):
                 if isinstance(outcome, VersionConflict | OutdatedGuard):

@@ -37,7 +37,7 @@ from ..keys import (
 )
 from ..messages import APPEND, DELETE, PUT, WIPE
 from ..support.lazy_numpy import is_numpy
-from ..timelines.chunks import chunks_at
+from ..timelines.heads import is_chunk_id
 from ..timelines.times import MICROSECONDS, Time, checked_timestamp
 from ..transport.columns import item_columns, put_columns, timeline_keys_of
 from ..transport.further_items import ItemOutcomes
@@ -92,7 +92,7 @@ def checked_key(timestamp: Place, item_id: Identifier, per_second: int) -> bytes
         timestamp = checked_timestamp(timestamp, per_second)
     if item_id is not NO_ID and (type(item_id) is not bytes or item_id):
         item_id = check_id(item_id)
-        if len(item_id) == MAX_ID_BYTES and chunks_at(timestamp, item_id):
+        if len(item_id) == MAX_ID_BYTES and is_chunk_id(item_id):
             raise InvalidRequest(
                 "this id is reserved: earlier releases gave it to a chunk of a large value. Write the whole value as "
                 "one item, or pass all rows of an old export to write() or `timetier load`"

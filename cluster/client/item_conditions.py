@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from ..errors import ItemExists, OutcomeUnknown, TimeTierError, Unavailable, VersionConflict
 from ..keys import split_item_key
-from ..timelines.chunks import is_whole
+from ..timelines.heads import is_whole
 from ..timelines.packed_items import Item
 from ..transport.batch import describe_timeline
 from ..transport.keyed_writes import IdempotencyKey, after_doubt, nothing_instead_of

@@ -17,7 +17,7 @@ from ..large.chunk_joining import LACKS_CHUNKS, ChunkJoiner
 from ..support.identifiers import identifier_bytes
 from ..support.iso_times import NS_PER_SECOND, lacks_zone
 from ..support.lazy_numpy import is_numpy
-from ..timelines.chunks import is_in_chunks
+from ..timelines.heads import is_in_chunks
 from ..timelines.times import MICROSECONDS, Instant, checked_timestamp, is_digits, timestamp_of
 from ..transport.table_unit import TableUnit
 from .bounds import time_and_id

@@ -20,8 +20,7 @@ from ..large.upload import Upload, large_in, timestamp_for_parts, write_large
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..support.callers import Callers
-from ..timelines.chunks import is_in_chunks, is_reference
-from ..timelines.heads import head_of, length_of
+from ..timelines.heads import head_of, is_in_chunks, is_reference, length_of
 from ..timelines.packed_items import Item
 from ..transport.columns import has_head
 from ..transport.pages import Page

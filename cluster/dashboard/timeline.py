@@ -11,8 +11,7 @@ from ..admin.explanation import AGREES, UNKNOWN, Explanation
 from ..admin.item_places import Places
 from ..errors import InvalidRequest
 from ..support import formatting
-from ..timelines.chunks import is_whole
-from ..timelines.heads import length_of
+from ..timelines.heads import is_whole, length_of
 from ..timelines.packed_items import Item
 from .texts import readable
 

@@ -9,8 +9,19 @@ import pyarrow.compute as pc
 
 from ..errors import Corrupt, Unavailable
 from ..keys import MAX_ID_BYTES, item_key, owner_text
-from ..timelines.chunks import REFERENCE, REFERENCE_BYTES, chunks_of, is_in_chunks
-from ..timelines.heads import HEAD_BYTES, MARKER, Head, checksum_of, head_of, length_of, part_key
+from ..timelines.heads import (
+    HEAD_BYTES,
+    MARKER,
+    REFERENCE,
+    REFERENCE_BYTES,
+    REFERENCE_FIELDS,
+    Head,
+    checksum_of,
+    head_of,
+    is_in_chunks,
+    length_of,
+    part_key,
+)
 
 BATCH_BYTES = 4 << 20  # of the values in a batch, unless it has only one
 _SIZES = pa.array([HEAD_BYTES, REFERENCE_BYTES, len(REFERENCE)], pa.int32())
@@ -64,8 +75,8 @@ def still_in_chunks(owner: bytes) -> Unavailable:
 def _without_chunks(batch: pa.RecordBatch) -> pa.RecordBatch:
     """Leave out chunks and placeholders, which are no items. Raises Unavailable for a value that is still in chunks."""
     rows = list(zip(_owners(batch), batch.column("id").to_pylist(), batch.column("value").to_pylist(), strict=True))
-    for owner, item_id, value in rows:
-        if chunks_of(0, item_id, value):
+    for owner, _, value in rows:
+        if REFERENCE_FIELDS.fullmatch(value):
             raise still_in_chunks(owner)
     kept = [not is_in_chunks(item_id, value) for _, item_id, value in rows]
     return batch if all(kept) else batch.filter(pa.array(kept))

@@ -24,8 +24,8 @@ from ..keys import MIN_TIMESTAMP, item_key, split_item_key
 from ..placement.routing import Routing
 from ..scripting.effects import Script
 from ..scripting.view import View
-from ..timelines.chunks import is_chunk_key
 from ..timelines.deleted_spans import DeletedSpan
+from ..timelines.heads import is_chunk_key
 from .large_values import still_in_chunks
 from .overlays import HiddenRows, OverlaySettings, parts_of, read_overlays
 

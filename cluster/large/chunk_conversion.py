@@ -19,7 +19,8 @@ from ..keys import item_key
 from ..messages import DELETE, PUT
 from ..scripting.effects import Script
 from ..scripting.view import View
-from ..timelines.chunks import Chunks, Place, chunks_at, chunks_of, is_in_chunks, is_reserved
+from ..timelines.chunks import Chunks, Place, chunks_at, chunks_of
+from ..timelines.heads import is_in_chunks, is_reserved
 from ..timelines.packed_items import Item
 from ..transport.batch import describe_timeline
 from ..transport.reads_and_writes import write

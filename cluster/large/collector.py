@@ -43,9 +43,10 @@ from ..messages import DELETE, PUT
 from ..placement.bucket_set import BucketSet
 from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
-from ..timelines.fences import NO_ITEM_KEY, new_fence_id
+from ..timelines.fences import NO_ITEM_KEY
 from ..timelines.heads import MANIFEST_TIMESTAMP, Head, head_of
 from ..timelines.packed_items import Item
+from ..timelines.request_stamps import FENCE
 from ..transport.records import Scan, update
 from ..transport.single_calls import read_item, read_stored, write_one
 from ..transport.spans import TimelineSpan, read_span
@@ -222,7 +223,7 @@ class Collector:
         return replace(manifest, values=values)
 
     def _fence(self, request: WriteRequest) -> Script[None]:
-        request.request_id = new_fence_id(self._view.random)
+        request.request_id = FENCE.random_id(self._view.random)
         yield from write_one(self._view, request, self._timeout_s, any_time=True)
 
     def _reread(self, timeline: bytes, item: Item) -> Script[tuple[Item | None, int]]:

@@ -24,8 +24,9 @@ from ..keys import item_key, parts_timeline, timestamp_floor
 from ..messages import DELETE
 from ..scripting.effects import Script
 from ..scripting.view import View
-from ..timelines.fences import NO_ITEM_KEY, new_fence_id
+from ..timelines.fences import NO_ITEM_KEY
 from ..timelines.heads import MANIFEST_TIMESTAMP, UPLOAD_ID_BYTES, Head, head_of
+from ..timelines.request_stamps import FENCE
 from ..transport.records import Scan, update
 from ..transport.single_calls import read_item, write_one
 from ..transport.spans import TimelineSpan
@@ -54,7 +55,7 @@ def mend_large_values(view: View, timeline: bytes, on_lost: Callable[[bytes], No
             yield from update(view, partial(_close, view, parts_timeline(timeline), missing, its_heads, numbers))
         may_commit |= found.stage in (Stage.OPEN, Stage.SEALED, Stage.CLOSED)
     if may_commit:
-        fence = WriteRequest(timeline, bytes((DELETE,)), [NO_ITEM_KEY], [b""], request_id=new_fence_id(view.random))
+        fence = WriteRequest(timeline, bytes((DELETE,)), [NO_ITEM_KEY], [b""], request_id=FENCE.random_id(view.random))
         yield from write_one(view, fence, view.settings.timeout_s, any_time=True)
         heads = yield from _read_heads(view, timeline)
         _, parts = yield from _read_uploads(view, parts_timeline(timeline))
@@ -117,7 +118,7 @@ def _close(view: View, timeline: bytes, missing: Manifest, heads: _Heads, number
     """Replace a manifest by its mended form, as a fence. `missing`: stands for it if it is not there."""
     item, version = yield from read_item(view, timeline, missing.key, view.settings.timeout_s)
     request = _mended(missing if item is None else decode_manifest(item.value), heads, numbers).put(timeline)
-    request = replace(request, if_version=version, by_item=True, request_id=new_fence_id(view.random))
+    request = replace(request, if_version=version, by_item=True, request_id=FENCE.random_id(view.random))
     yield from write_one(view, request, view.settings.timeout_s, any_time=True)
 
 

@@ -27,7 +27,7 @@ from ..messages import AskChunks, FoundChunks
 from ..scripting.effects import Script
 from ..scripting.replicas import Query, ask_majority
 from ..scripting.view import View
-from ..timelines.chunks import REFERENCE, is_chunk_key
+from ..timelines.heads import REFERENCE, is_chunk_key
 from .cold_calls import STORE_BLOCKS_AT_ONCE, fetch_blocks
 from .run import SinkRun
 from .run_record import Epoch, read_record

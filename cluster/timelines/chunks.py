@@ -1,7 +1,7 @@
 """Migration: the old format of a large value, a short item that refers to *chunks*, also items (*pure*).
 
-Releases up to 0.2 wrote it. Now writes in this form are refused, and no reader is given it. The migration is in the
-files named `chunk_*.py`, each in the layer that needs it:
+Releases up to 0.2 wrote it. `heads.py` recognises it, so that writes in this form are refused, and no reader is given
+it. The migration is in the files named `chunk_*.py`, each in the layer that needs it:
 
 - `large/chunk_joining.py` joins the rows of an old export or backup before they are written.
 - `large/chunk_conversion.py` converts what is stored. A reader that meets chunks runs it, and reads again.
@@ -18,21 +18,9 @@ item's id, a random upload id, the number of chunks with data, and the chunk's o
 
 from __future__ import annotations
 
-import re
 from typing import NamedTuple
 
-from .. import keys
-from .heads import HEAD_BYTES, is_head
-
-MAX_ID_BYTES = 224  # of an item with chunks
-MIN_CHUNK_KEY_BYTES = keys.MIN_ITEM_KEY_BYTES + keys.MAX_ID_BYTES
-REFERENCE = b"\x00timetier:large\x00"  # the prefix of a large item's value; on its own, a placeholder for an append
-
-REFERENCE_BYTES = len(REFERENCE) + 18
-
-_SIZES = frozenset((HEAD_BYTES, REFERENCE_BYTES, len(REFERENCE)))
-_TAG = re.compile(rb"timetier:([0-9a-f]{2})([0-9a-f]{16})([0-9a-f]{2})([0-9a-f]{2})")
-_UPLOAD = re.compile(REFERENCE + rb"([0-9a-f]{16})([0-9a-f]{2})")
+from .heads import CHUNK_FIELDS, CHUNK_FIELDS_AT, REFERENCE_FIELDS, is_chunk_id
 
 Place = tuple[int, bytes]  # timestamp and id
 
@@ -58,47 +46,16 @@ class Chunks(NamedTuple):
     @property
     def prefix(self) -> bytes:
         """What the ids of the chunks begin with."""
-        return self.id.ljust(MAX_ID_BYTES, b"\x00") + b"timetier:%02x%s%02x" % (len(self.id), self.upload, self.size)
+        return self.id.ljust(CHUNK_FIELDS_AT, b"\x00") + b"timetier:%02x%s%02x" % (len(self.id), self.upload, self.size)
 
 
 def chunks_of(timestamp: int, id: bytes, value: bytes) -> Chunks | None:
     """Return the chunks that an item refers to, or None if the item is not a reference."""
-    found = _UPLOAD.fullmatch(value)
+    found = REFERENCE_FIELDS.fullmatch(value)
     return None if found is None else Chunks(timestamp, id, found[1], int(found[2], 16))
 
 
 def chunks_at(timestamp: int, id: bytes) -> Chunks | None:
     """If `id` is a chunk's id, return all chunks of its upload. Otherwise return None."""
-    found = _TAG.fullmatch(id, MAX_ID_BYTES)
-    if found is None:
-        return None
-    chunks = Chunks(timestamp, id[: int(found[1], 16)], found[2], int(found[3], 16))
-    return chunks if id.startswith(chunks.prefix) and found[4] <= found[3] else None
-
-
-def is_chunk_key(key: bytes) -> bool:
-    """Return whether an item key is that of a chunk."""
-    return len(key) >= MIN_CHUNK_KEY_BYTES and chunks_at(*keys.split_item_key(key)) is not None
-
-
-def is_reference(value: bytes) -> bool:
-    """Return whether a value has the form of a reference or of a placeholder."""
-    return value == REFERENCE or _UPLOAD.fullmatch(value) is not None
-
-
-def is_reserved(id: bytes, value: bytes) -> bool:
-    """Return whether an item is only the placeholder of a large append."""
-    return value == REFERENCE and b"~" in id
-
-
-def is_in_chunks(id: bytes, value: bytes) -> bool:
-    """Return whether an item is a chunk, a reference or a placeholder, so that its value means nothing alone."""
-    if len(id) == keys.MAX_ID_BYTES and chunks_at(0, id):
-        return True
-    return value.startswith(REFERENCE) and (_UPLOAD.fullmatch(value) is not None or is_reserved(id, value))
-
-
-def is_whole(id: bytes, value: bytes) -> bool:
-    """Return whether a reader may get a stored item as it is: it is neither in chunks, nor has it a head."""
-    is_ordinary = len(value) not in _SIZES and len(id) != keys.MAX_ID_BYTES
-    return is_ordinary or not (is_head(value) or is_in_chunks(id, value))
+    found = CHUNK_FIELDS.fullmatch(id, CHUNK_FIELDS_AT) if is_chunk_id(id) else None
+    return None if found is None else Chunks(timestamp, id[: int(found[1], 16)], found[2], int(found[3], 16))

@@ -60,19 +60,19 @@ def hold_of(pieces: list[bytes]) -> Hold:
 
 def holds_in(listed: list[bytes]) -> set[Hold]:
     """Return the holds of the requests that an entry or its receipt lists."""
-    pieces, requests = [one for one in listed if one.startswith(HOLD)], sum(map(is_keyed, listed))
+    pieces, requests = HOLD.among(listed), sum(map(is_keyed, listed))
     return {hold_of(pieces[place::requests]) for place in range(requests if pieces else 0)}
 
 
 def extent_in(listed: list[bytes], request_id: bytes) -> bytes:
     """Return the extent of one of the requests that a receipt lists; b"" if it has none."""
-    pieces, requests = [one for one in listed if one.startswith(HOLD)], sum(map(is_keyed, listed))
+    pieces, requests = HOLD.among(listed), sum(map(is_keyed, listed))
     return hold_of(pieces[listed.index(request_id) :: requests]).extent if pieces and request_id in listed else b""
 
 
 def is_sound(ids: list[bytes]) -> bool:
     """Return whether the ids of a request's alias have no hold, or one that can be read."""
-    pieces = [one for one in ids if one.startswith(HOLD)]
+    pieces = HOLD.among(ids)
     try:
         return not pieces or hold_of(pieces).version > 0
     except (msgspec.DecodeError, UnicodeDecodeError):

@@ -1,36 +1,58 @@
-"""Timestamps in request ids, which let a replica rule out duplicates after it has trimmed its log (*pure*).
+"""The kinds of request ids, and the lists of them that requests, entries and receipts have (*pure*).
 
-An id begins with two fixed bytes and a *stamp*: the second at which the client created it. For each timeline, a replica
-remembers the greatest stamp among the ids that it has trimmed. An id with a greater stamp cannot be one of them. This
-is safe with any clock. A wrong clock only makes requests look old, which costs a round trip.
+An id has 16 bytes, and begins with its kind. Those of earlier releases are random, and have none.
 
-The id of a request with an idempotency key is a hash, without a stamp. Replicas look it up among their receipts.
-Such a request may bring more ids, in one string (`messages.Write.aliases`) and in this order:
+| kind | after it | what it is |
+|---|---|---|
+| `STAMPED` | a *stamp*, then unique bytes | the id of an ordinary request |
+| `FENCE`, `EXPIRY` | random bytes | the id of a request that makes its entry one of these, see `fences.py` |
+| `KEYED` | a hash | the id of a request with an idempotency key; replicas look it up among their receipts |
+| `ALIAS` | a hash | another id by which attempts of that call are recognised; it is sent as `KEYED` |
+| `TAG` | a hash of the key alone, for look-ups, and a shorter one of the content | see `transport/keyed_writes.py` |
+| `HOLD` | 14 bytes of a hold | see `holds.py` |
 
-| id | what |
-|---|---|
-| an *alias* | another id by which attempts of the call are recognised; two if release 0.8 sends a `work.key` |
-| a *tag* | a hash of the key alone, under which it is looked up, and a shorter one of the content for this timeline |
-| a *hold*, in several ids and never with a tag | see `holds.py` |
+The stamp is the second at which the client created the id. For each timeline, a replica remembers the greatest stamp
+among the ids that it has trimmed from its log. An id with a greater stamp cannot be one of them. This is safe with any
+clock. A wrong clock only makes requests look old, which costs a round trip.
 
-All requests of an entry bring the same kinds. It lists their own ids, then the first further id of each, and so on.
+The last three kinds are *further ids*, which a keyed request brings in one string (`messages.Write.aliases`): an alias
+(two if release 0.8 sends a `work.key`), and then a tag or a hold. All requests of an entry bring the same kinds. It
+lists their own ids, then the first further id of each, and so on.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from random import Random
+
+ID_BYTES = 16
+
+
+class IdKind(bytes):
+    """A kind of id: the bytes that its ids begin with, so `request_id.startswith(kind)` tells it."""
+
+    def random_id(self, random: Random) -> bytes:
+        """Return a new id of this kind."""
+        return self + random.randbytes(ID_BYTES - len(self))
+
+    def among(self, ids: Iterable[bytes]) -> list[bytes]:
+        """Return the ids that are of this kind."""
+        return [one for one in ids if one.startswith(self)]
+
+
+STAMPED = IdKind(b"\xf7\x01")
+FENCE = IdKind(b"\xf7\x02fence")
+EXPIRY = IdKind(b"\xf7\x02gone")
+KEYED = IdKind(b"\xf7\x03")  # receipts list this kind and the following ones
+ALIAS = IdKind(b"\xf7\x04")
+TAG = IdKind(b"\xf7\x05")
+HOLD = IdKind(b"\xf7\x06")
 
 LAST_STAMP = (1 << 32) - 1
-KEYED = b"\xf7\x03"  # begins the ids of requests with an idempotency key
-ALIAS = b"\xf7\x04"  # begins an alias in an entry
-TAG = b"\xf7\x05"
-HOLD = b"\xf7\x06"
-ID_BYTES = 16
 TAG_KEY_BYTES = 12  # the start of a tag that does not depend on the content
 _NO_CONTENT = bytes(ID_BYTES - TAG_KEY_BYTES)
 _PLAIN = {(ID_BYTES, TAG, b""), (ID_BYTES, KEYED, b""), (2 * ID_BYTES, KEYED, TAG)}
 _MOST_ALIAS_BYTES = 32 * ID_BYTES
-STAMPED = b"\xf7\x01"  # ids of earlier releases are random, and must not be read as a time
 
 
 def stamp_at(wall_s: float) -> bytes:
@@ -58,14 +80,9 @@ def ids_in(alias: bytes) -> list[bytes]:
     return [alias[at : at + ID_BYTES] for at in range(0, len(alias), ID_BYTES)]
 
 
-def is_tag(alias: bytes) -> bool:
-    """Return whether the further ids of a request are a tag and nothing else."""
-    return len(alias) == ID_BYTES and alias[:2] == TAG
-
-
 def without_tag(alias: bytes) -> bytes:
     """Return the further ids of a request, except for its tag."""
-    return alias[:-ID_BYTES] if is_tag(alias[-ID_BYTES:]) else alias
+    return alias[:-ID_BYTES] if alias[-ID_BYTES:].startswith(TAG) else alias
 
 
 def is_alias(alias: bytes) -> bool:

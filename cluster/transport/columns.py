@@ -18,8 +18,7 @@ from ..keys import (
     timeline_key,
 )
 from ..support.lazy_numpy import has_numpy, np
-from ..timelines.chunks import REFERENCE, REFERENCE_BYTES, chunks_at, is_reference
-from ..timelines.heads import HEAD_BYTES, is_head
+from ..timelines.heads import HEAD_BYTES, REFERENCE, REFERENCE_BYTES, is_chunk_id, is_head, is_reference
 from ..timelines.packed_items import Item
 
 _HEAD_BYTES, _LEAST, _MOST = HEAD_BYTES, MIN_TIMESTAMP, MAX_TIMESTAMP  # no look-ups of names where this is compiled
@@ -148,7 +147,7 @@ def has_head(things: list[Any]) -> bool:
                     return True
             elif (size == _REFERENCE_BYTES or size == _PLACEHOLDER_BYTES) and value[0] == 0 and is_reference(value):  # noqa: SIM109
                 return True
-            if is_item and len(thing.id) == _CHUNK_ID_BYTES and chunks_at(0, thing.id):
+            if is_item and len(thing.id) == _CHUNK_ID_BYTES and is_chunk_id(thing.id):
                 return True
     return False
 

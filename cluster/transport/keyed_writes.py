@@ -43,7 +43,7 @@ from ..support.public_names import public
 from ..timelines.extents import EXTENTS
 from ..timelines.fences import NO_GUARD, NO_ITEM_KEY
 from ..timelines.holds import Hold
-from ..timelines.request_stamps import KEYED, TAG, TAG_KEY_BYTES, without_tag
+from ..timelines.request_stamps import ID_BYTES, KEYED, TAG, TAG_KEY_BYTES, without_tag
 from .batch import version_conflict
 from .further_items import Pieces, as_a_whole
 from .request_contents import (
@@ -62,35 +62,32 @@ WriteOne = Callable[[WriteRequest], Awaitable[int]]
 ReadVersion = Callable[[bytes], Awaitable[int]]
 WriteAll = Callable[[Sequence[WriteRequest]], Awaitable[Outcomes]]
 
-_HASH_BYTES = 16 - len(KEYED)
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class IdempotencyKey(str):
-    """A checked key. Equal keys of another `scope` have nothing to do with it.
+    """A checked key, with what a call has to know about it.
 
-    `is_first`: the caller says that there is no other attempt. `refusal`: if set, the call is not allowed any more; it
-    gets the answer of an earlier attempt, or else this error. `digest`: of the call, if it needs one. `unordered_form`:
-    of the stored values of a typed table, see `typed/unordered.py`. `origin`: see `work_keys.py`.
-    `hold_in`: gives the hold of a `work.key` in a cluster with that many buckets. `written`: see
-    `work_attempts.py`. `skipped`: it is the key of one of the `Pieces` of a batch, which follows so many items.
-
-    For a batch of `Table.write`, `whole` is the caller's key. `turns`: by owner, how many batches it has had before;
-    `turn` for the owners that are not in it.
+    It is a `str` because `OnceKey` is one to programs, and in pickles. So `==` and `hash` see only the text. To compare
+    keys, add the `scope`; the other attributes describe a call, not the key.
     """
 
-    scope = ""
-    origin = b""
-    hold_in: Callable[[int], Hold] | None = None
-    written: Written | None = None
-    skipped: int | None = None
-    whole: IdempotencyKey | None = None
-    turns: Mapping[bytes, int] = MappingProxyType({})
-    turn = 0
-    is_first = False
-    refusal: TimeTierError | None = None
-    digest = b""
-    unordered_form: Callable[[bytes], bytes | None] | None = None
+    scope = ""  # equal keys of another scope have nothing to do with it
+    is_first = False  # the caller says that there is no other attempt
+    refusal: TimeTierError | None = None  # the call is forbidden by now: it gets an earlier attempt's answer, or this
+    digest = b""  # of the call, if it needs one
+    unordered_form: Callable[[bytes], bytes | None] | None = None  # of a typed table's values, see `typed/unordered.py`
+
+    # Of a `work.key`.
+    origin = b""  # see `work_keys.py`
+    hold_in: Callable[[int], Hold] | None = None  # gives its hold in a cluster with that many buckets
+    written: Written | None = None  # see `work_attempts.py`
+    skipped: int | None = None  # it is the key of one of the `Pieces` of a batch, which follows so many items
+
+    # Of a batch of `Table.write`.
+    whole: IdempotencyKey | None = None  # the caller's key
+    turns: Mapping[bytes, int] = MappingProxyType({})  # by owner, how many batches it has had before
+    turn = 0  # the same for the other owners
 
     @classmethod
     def of(cls, key: str | UUID | None) -> Self | None:
@@ -114,7 +111,7 @@ class IdempotencyKey(str):
     def request_id_for(self, content: object) -> bytes:
         """Return the id that all attempts of a call with this content share."""
         call = self.scope, self.to_bytes(), content
-        return KEYED + sha256(_encode(call)).digest()[:_HASH_BYTES]
+        return (KEYED + sha256(_encode(call)).digest())[:ID_BYTES]
 
     def applied_to(self, requests: Sequence[WriteRequest], topology: Topology) -> Sequence[WriteRequest]:
         """Give the requests of a call, at most one for each timeline, their ids. Large values may be heads already."""

@@ -9,7 +9,7 @@ import numpy as np
 
 from ...cluster.keys import MAX_ID_BYTES
 from ...cluster.large.chunk_joining import LACKS_CHUNKS, ChunkJoiner
-from ...cluster.timelines.chunks import REFERENCE, REFERENCE_BYTES, is_in_chunks
+from ...cluster.timelines.heads import REFERENCE, REFERENCE_BYTES, is_in_chunks
 from .rejects import Rejects
 from .report import shown_item
 from .rows import ItemBatch

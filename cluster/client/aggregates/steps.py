@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING
 from ...errors import TimeTierError
 from ...keys import decode_token
 from ...messages import ITEM_COLUMNS, SPANS_IN_COLUMNS, TIME_COLUMN, SpanPart
-from ...timelines.chunks import REFERENCE
-from ...timelines.heads import MARKER
+from ...timelines.heads import MARKER, REFERENCE
 from ...transport.columns import has_head
 from ...transport.read_requests import SEND_AGAIN
 from ...transport.spans import COUNTED_AT_ONCE, PartRequest, TimelineSpan

@@ -35,7 +35,7 @@ from ...consumers.positions import STATE_TABLE, OtherGeneration, Place
 from ...errors import Corrupt, TooLarge, Unavailable
 from ...keys import timeline_key
 from ...scripting.effects import Script
-from ...timelines.chunks import is_whole
+from ...timelines.heads import is_whole
 from ...timelines.packed_items import Item
 from ...timelines.partitions import set_of
 from ..store_interface import TableStore

@@ -32,7 +32,7 @@ from ...errors import Unavailable
 from ...keys import MIN_TIMESTAMP, bucket_of, item_key, system_timeline, timestamp_floor
 from ...scripting.drive import drive
 from ...scripting.view import View
-from ...timelines.chunks import is_whole
+from ...timelines.heads import is_whole
 from ...timelines.packed_items import Item
 from ...transport.batch import WORK_TIMEOUT_FACTOR
 from ...transport.changes import Change, changes_of

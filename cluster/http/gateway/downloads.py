@@ -13,8 +13,7 @@ from ...client.arguments import item_address
 from ...client.table import AsyncTable
 from ...errors import Corrupt, Unavailable
 from ...keys import MAX_VALUE_BYTES, table_in
-from ...timelines.chunks import is_in_chunks
-from ...timelines.heads import PART_BYTES, Head, head_of, length_of
+from ...timelines.heads import PART_BYTES, Head, head_of, is_in_chunks, length_of
 from ...timelines.packed_items import Item
 from ...timelines.version_bases import VersionBases
 from ..schema import types

@@ -9,7 +9,7 @@ import msgspec
 from cachetools import FIFOCache
 
 from ...keys import owner_bytes
-from ...timelines.chunks import is_whole
+from ...timelines.heads import is_whole
 from ...transport.changes import Change
 from ..schema import events, json_values
 from ..schema.large_json import PIECE_BYTES

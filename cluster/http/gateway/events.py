@@ -25,8 +25,7 @@ from ...client.watches.watch import OUTAGE_PAUSE_S, PAGE_ITEMS, STEPS_PER_TURN, 
 from ...client.whole_values import PAGE_BYTES
 from ...errors import Corrupt, InvalidRequest, TimeTierError, TooLarge, Unauthorized, Unavailable
 from ...keys import owner_bytes
-from ...timelines.chunks import is_whole
-from ...timelines.heads import is_head, length_of
+from ...timelines.heads import is_head, is_whole, length_of
 from ...timelines.packed_items import Item
 from ...transport.changes import Change
 from ..schema import events

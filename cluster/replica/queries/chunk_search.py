@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ...keys import is_internal, is_parts_table, table_in
 from ...messages import AskChunks, FoundChunks, TimelineState
-from ...timelines.chunks import MIN_CHUNK_KEY_BYTES, REFERENCE, is_chunk_key
+from ...timelines.heads import MIN_CHUNK_KEY_BYTES, REFERENCE, is_chunk_key
 from ..state.core import Core
 from ..state.row_kinds import ITEM, end_of
 from ..state.rows import ROW_HEAD_BYTES, VERSION_BYTES, prefix_end

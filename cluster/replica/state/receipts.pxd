@@ -1,6 +1,7 @@
 cimport cython
 
-cdef bytes KEYED, RECEIPT, RECEIPT_INDEX
+cdef bytes RECEIPT, RECEIPT_INDEX
+cdef object KEYED
 
 cpdef bytes receipt_key(bytes timeline, version)
 

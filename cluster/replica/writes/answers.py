@@ -66,7 +66,7 @@ class Answers:
 
     def _report_extent(self, timeline: Timeline, waiter: Waiter, applied_id: bytes, version: int) -> None:
         """Tell a batch that has an extent that of the attempt which was applied in its place."""
-        pieces = [one for one in ids_in(waiter.alias) if one.startswith(HOLD)]
+        pieces = HOLD.among(ids_in(waiter.alias))
         is_batch = bool(pieces) and items_in(hold_of(pieces).extent) > 1
         receipt = self.core.receipts.get(timeline.key, version) if is_batch else None
         if receipt and (extent := extent_in(receipt.request_ids, applied_id)):

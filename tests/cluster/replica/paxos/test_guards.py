@@ -8,7 +8,7 @@ from clusters.clocked_cluster import play
 from clusters.large_values import timeline_of
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import PUT
-from timetier.cluster.timelines.fences import new_fence_id
+from timetier.cluster.timelines.request_stamps import FENCE
 from timetier.cluster.transport.write_requests import OutdatedGuard, WriteRequest
 
 
@@ -22,7 +22,7 @@ def test_a_guard_is_outdated_by_a_fence_or_a_short_log_and_by_nothing_else(tmp_p
         await put()
         await cluster.table.delete_timeline("x")
         assert await put(guard=0) == 3
-        assert await put(request_id=new_fence_id(Random(0))) == 4
+        assert await put(request_id=FENCE.random_id(Random(0))) == 4
         with pytest.raises(OutdatedGuard):
             await put(guard=3)
         assert await put(guard=4) == 5

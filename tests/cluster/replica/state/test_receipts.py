@@ -253,7 +253,7 @@ def test_a_held_receipt_stays_until_the_holds_of_all_its_requests_have_ended() -
     assert [rows(group, replica) for replica in range(3)] == [0] * 3
 
 
-@pytest.mark.parametrize("alias", [TAG, 2 * TAG.ljust(16), HOLD.ljust(16), keyed(2) + HOLD.ljust(16), bytes(16)])
+@pytest.mark.parametrize("alias", [bytes(TAG), 2 * TAG.ljust(16), HOLD.ljust(16), keyed(2) + HOLD.ljust(16), bytes(16)])
 def test_a_malformed_alias_is_refused(alias: bytes) -> None:
     assert call(ScriptedGroup(1, SETTINGS), FIRST, with_alias(1, alias)).outcomes[0] == INVALID
 

@@ -12,8 +12,7 @@ from msgspec import structs
 from timetier.cluster.messages import CONFLICT, OK, STALE, WIPE, Write, Written, pack_i64, unpack_i64
 from timetier.cluster.replica.state.row_kinds import ARCHIVE, end_of
 from timetier.cluster.replica.state.settings import ReplicaSettings
-from timetier.cluster.timelines.fences import new_fence_id
-from timetier.cluster.timelines.request_stamps import stamp_at
+from timetier.cluster.timelines.request_stamps import FENCE, stamp_at
 
 SETTINGS = ReplicaSettings(request_id_entries=2, log_keep_entries=2)
 ENTRIES = 40  # more segments than one step reads
@@ -78,7 +77,7 @@ def test_a_late_condition_on_an_item_holds_unless_the_item_was_touched() -> None
 
 def test_a_late_guard_holds_unless_there_was_a_fence() -> None:
     group = new_group()
-    assert group.put(FIRST, ALICE, new_fence_id(group.replica(FIRST).core.rng), [(1, b"", b"")]) == (OK, 1)
+    assert group.put(FIRST, ALICE, FENCE.random_id(group.replica(FIRST).core.rng), [(1, b"", b"")]) == (OK, 1)
     fill(group, 2)
     assert retry(group, put(1, 1), guards=pack_i64([0])) == (STALE, ENTRIES)
     assert retry(group, put(1, 2), guards=pack_i64([1])) == (OK, ENTRIES + 1)
