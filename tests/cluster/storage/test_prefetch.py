@@ -107,7 +107,7 @@ class Node:
 
     def forget(self) -> list[bytes]:
         """Drop all idle timelines from memory, and return their keys."""
-        idle = list(self.replica.core._evictable())
+        idle = list(self.replica.core.timelines._evictable())
         for timeline in idle:
             self.replica.core.timelines.evict(timeline)
         return [timeline.key for timeline in idle]

@@ -41,7 +41,7 @@ class Lone(ReplicaGroup):
         assert self.put(0, key, rid(next(self._requests)), items, seen=seen) == (OK, seen + 1)
 
     def empty_memory(self) -> None:
-        for timeline in list(self.core._evictable()):
+        for timeline in list(self.core.timelines._evictable()):
             self.core.timelines.evict(timeline)
 
     def rows(self, key: bytes) -> int:
