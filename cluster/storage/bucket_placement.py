@@ -126,7 +126,7 @@ class BucketPlacement:
     def _apply_now(self, message: ApplyRebalancing, reply: Reply) -> None:
         reply_id = self._node.pending.enter(message, reply, self._node.now())
         try:
-            self._steps.take(lambda r: r.core.reply(reply_id, Pong(), self._place(r, message.growth)))
+            self._steps.take(lambda r: r.core.outbox.reply(reply_id, Pong(), self._place(r, message.growth)))
         except Exception as error:
             waiting_reply = self._node.pending.leave(reply_id)
             if waiting_reply is not None:  # otherwise it has already failed with all others

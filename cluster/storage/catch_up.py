@@ -94,7 +94,7 @@ def _missing(step: ReplicaStep, pairs: list[tuple[bytes, int]]) -> tuple[list[tu
     """
 
     def compare(replica: Replica) -> tuple[list[tuple[bytes, int, int]], int]:
-        own = replica.core.chosen_of([name for name, _ in pairs])
+        own = replica.core.timelines.chosen_of([name for name, _ in pairs])
         replica.core.counters.add("catch_up_compared", len(pairs))
         ahead = [pair for pair, chosen in zip(pairs, own, strict=True) if pair[1] > chosen]
         served, late = replica.owned_set, replica.handover.missing
@@ -107,9 +107,9 @@ def _missing(step: ReplicaStep, pairs: list[tuple[bytes, int]]) -> tuple[list[tu
 def _lacking(replica: Replica, name: bytes, chosen: int) -> int:
     """Return how many entries of a timeline are to be fetched to reach a version: none of one in quarantine."""
     try:
-        return chosen - replica.core.timeline(name).chosen
+        return chosen - replica.core.timelines.of(name).chosen
     except Unavailable as error:
-        replica.core.isolate(name, error)
+        replica.core.isolation.isolate(name, error)
         return 0
 
 
@@ -151,7 +151,7 @@ class _Window:
                 self._progress_at = self._clock()
             elif not self.overdue and self._clock() < self._progress_at + self._patience_s:
                 replica.note_behind(self._clock(), self._peer, name, chosen)  # sends nothing while a fetch is under way
-            if has_come or self._clock() >= replica.core.timeline(name).asked_until:
+            if has_come or self._clock() >= replica.core.timelines.of(name).asked_until:
                 self.overdue += not has_come
                 del self._under_way[name]
                 self._entries -= weight

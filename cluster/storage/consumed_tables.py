@@ -42,10 +42,10 @@ class Announcer:
         is_open = KEPT_CHANGES.is_open(node.topology.cluster_version) and node.topology.restoring is None
         if not is_open or bucket_of(key) not in core.owned or core.quarantine.covers(key):
             return
-        state, in_memory = (core.life, node.topology.epoch, core.owned), core.peek(key)
+        state, in_memory = (core.life, node.topology.epoch, core.owned), core.timelines.peek(key)
         if state != self._read_for or (in_memory and in_memory.chosen > self._consumed.version):
             self._read_for, self._due, self._next_at = state, {}, 0.0
-            if version := (in_memory.chosen if in_memory else core.chosen_of([key])[0]):
+            if version := (in_memory.chosen if in_memory else core.timelines.chosen_of([key])[0]):
                 ids = [split_item_key(item)[1] for item in _items(core, key, b"", version)]
                 self._consumed = ConsumedTables.of(version, ids)
                 core.kept.learn(self._consumed)
@@ -69,14 +69,15 @@ def erased_at(core: Core, timeline: bytes) -> int:
     prefix = META + table_prefix(bucket_prefix(bucket), internal.INTERNAL_TABLE)
     for key in [name[1:] for name, _ in core.engine.scan(prefix, prefix_end(prefix))]:
         if internal.kind_of(key) is internal.Internal.ERASURES and not core.quarantine.covers(key):
-            for value in _items(core, key, record_key(table.decode(), owner), core.read_only(key).chosen).values():
+            version = core.timelines.read_only(key).chosen
+            for value in _items(core, key, record_key(table.decode(), owner), version).values():
                 return decode_record(value).version
     return 0
 
 
 def _items(core: Core, key: bytes, only: bytes, version: int) -> dict[bytes, bytes]:
     """Return the values of a timeline that never sinks, by item key. `only`: that of one item, b"" for all."""
-    prefix, timeline = rows_prefix(key), core.read_only(key)
+    prefix, timeline = rows_prefix(key), core.timelines.read_only(key)
     rows, _ = newest_rows(list(core.engine.scan(prefix + only, prefix_end(prefix + only))), len(prefix), version)
     found = [(name[len(prefix) : -VERSION_BYTES], version_of(name), row) for name, row in rows]
     return {item: content_of(row) for item, at, row in found if kind_of(row) == PUT and not timeline.hides(item, at)}

@@ -109,7 +109,7 @@ class FileDonor:
         if reason := "it has little data" if engine.size_bytes() < least_bytes else self._why_unfit():
             raise InvalidRequest(reason)
         step, placed = self._steps.of(replica), replica.handover.version
-        step(lambda r: r.core.save_all_meta())
+        step(lambda r: r.core.meta_rows.save_all())
         step(lambda r: r.core.engine.commit())
         node.tasks.repeat(TASK, self._look)
         listed = await asyncio.to_thread(self._files.make_checkpoint, engine)

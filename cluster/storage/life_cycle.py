@@ -177,7 +177,7 @@ class LifeCycle:
         self._enter(LifeState.STOPPED, "stopped")
         self._node.pending.fail_all(f"{self._node.name} is stopping")
         if replica is not None:
-            replica.core.save_all_meta()
+            replica.core.meta_rows.save_all()
         await self._cuts.stop()
         await self._node.flusher.after(lambda: None)  # wait for a flush in progress
         if self.engine is not None:
@@ -215,7 +215,7 @@ class LifeCycle:
         if self.replica is not replica or (engine := self.engine) is None:
             return
         try:
-            replica.core.save_all_meta()
+            replica.core.meta_rows.save_all()
             engine.commit()
             await self._node.flusher.after(engine.sync)
         except Exception as error:

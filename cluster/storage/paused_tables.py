@@ -28,7 +28,7 @@ class PausedTables:
             raise Unavailable("too many tables change their units at once")
         if message.tables:
             self.pauses[message.name] = message.tables, self._node.now() + min(message.seconds, _LONGEST_S)
-        queued = replica.core.occupied() if message.tables and replica.proposer.answers.queued else ()
+        queued = replica.core.timelines.occupied() if message.tables and replica.proposer.answers.queued else ()
         busy = {_table_of(timeline) for timeline in self._of(message.tables, queued)}
         return TablesPaused(self._node.topology.epoch, sorted(busy))
 

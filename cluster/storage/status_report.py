@@ -87,7 +87,7 @@ class StatusReport:
             figures |= {
                 "engine_bytes": engine.size_bytes(),
                 "capacity": self.capacity.figures,
-                "timelines_in_memory": replica.core.in_memory(),
+                "timelines_in_memory": replica.core.timelines.in_memory(),
                 "queued_requests": replica.proposer.answers.queued,
                 "chores": replica.maintenance.pending,
                 "followed_timelines": replica.watchers.followed,
@@ -111,5 +111,5 @@ class StatusReport:
         if replica is not None:
             self.node.counters.set("queued_requests", replica.proposer.answers.queued)
             self.node.counters.set("queued_bytes", replica.proposer.answers.queued_bytes)
-            self.node.counters.set("timelines_in_memory", replica.core.in_memory())
+            self.node.counters.set("timelines_in_memory", replica.core.timelines.in_memory())
             self.node.counters.set("chores", replica.maintenance.pending)

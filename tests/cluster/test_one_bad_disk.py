@@ -64,12 +64,12 @@ def test_a_replica_whose_flush_hangs_says_so_takes_nothing_more_and_catches_up(
             assert f"the disk of {tmp_path / node.name} hangs" in node.status()["reason"]
             with pytest.raises(Unavailable, match="hangs"):
                 await node.handle(Settle([], b"", 1_000))
-            waiting = len(node._life.replica.core.messages)
+            waiting = len(node._life.replica.core.outbox.messages)
             for timestamp in range(2, 12):
                 await tiers.table.put_many([(owner, timestamp, b"later") for owner in OWNERS])
                 for owner in OWNERS[:6]:
                     assert (await tiers.table.timeline(owner)).items[0].timestamp == timestamp
-            assert len(node._life.replica.core.messages) <= waiting + 20, "its responses pile up"
+            assert len(node._life.replica.core.outbox.messages) <= waiting + 20, "its responses pile up"
         await tiers.agree()
         assert node.status()["state"] == "voting"
 

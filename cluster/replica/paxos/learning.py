@@ -92,7 +92,7 @@ class Learning:
     def accepted_list(self, message: AskAccepted, owned: Set[int]) -> tuple[AcceptedList, int]:
         """Return the response, and the engine batch that must be durable before it is sent."""
         quarantine, unknown = self.core.quarantine, list[bytes]()
-        self.core.save_all_meta()
+        self.core.meta_rows.save_all()
         answer = AcceptedList([], b"", [], [], [], DONE, b"", self.core.life)
         chosen: list[int] = []
         size, after = 0, self.core.copied_batch
@@ -123,7 +123,7 @@ class Learning:
             answer.values.append(value)
             size += 100 + (0 if value is None else sum(map(len, value.values)) + sum(map(len, value.keys)))
             after = max(after, timeline.last_write_batch)
-        self.core.subject = b""
+        self.core.isolation.subject = b""
         answer.chosen = pack_i64(chosen)
         if quarantine.lost:
             lost = also_lost(quarantine.lost, items=quarantine.lost_keys, votes=list(map(only, unknown)))
@@ -134,12 +134,12 @@ class Learning:
         """Return a timeline; None if this replica has lost its votes on it."""
         core = self.core
         if not core.quarantine.has_lost(key):
-            core.set_subject(key)
-            return core.timeline(key)
-        core.subject = b""
+            core.isolation.set_subject(key)
+            return core.timelines.of(key)
+        core.isolation.subject = b""
         if covers(core.quarantine.lost.votes, key):
             return None
-        timeline = core.even_in_quarantine(key)
+        timeline = core.timelines.even_in_quarantine(key)
         return timeline if knows_open_entry(core, timeline) else None
 
     # ---- the learner's side
@@ -150,7 +150,7 @@ class Learning:
 
     def take(self, answer: AcceptedList) -> None:
         """Record what a peer has; `advance` fetches it. Raises ProtocolError when its columns are inconsistent."""
-        listed = zip(self.core.chosen_of(answer.timelines), votes_in(answer), strict=False)
+        listed = zip(self.core.timelines.chosen_of(answer.timelines), votes_in(answer), strict=False)
         if answer.lost:
             self.lost = also_lost(self.lost, names=answer.lost.items)
             save_lost(self.core.engine, self.lost)
@@ -171,7 +171,7 @@ class Learning:
         for wanted in self._wanted:
             if bucket_of(wanted.timeline) not in self.core.owned:
                 continue  # it moves between groups, and `Handover` copies it if necessary
-            timeline = self.core.timeline(wanted.timeline)
+            timeline = self.core.timelines.of(wanted.timeline)
             if timeline.chosen >= wanted.chosen:
                 self.adopt(timeline, wanted)
                 continue
@@ -258,7 +258,7 @@ def resting_versions(core: Core, cursor: bytes) -> tuple[dict[bytes, int], bytes
     rest = rows.pop()[NAME][1:] if len(rows) > TIMELINES_PER_ANSWER else b""
     versions = {name[1:]: -1 for name, _ in rows}
     if not core.quarantine.keys:
-        saved = {name[1:]: _version_without_promise(row) for name, row in rows if not core.holds(name[1:])}
+        saved = {name[1:]: _version_without_promise(row) for name, row in rows if not core.timelines.holds(name[1:])}
         records = core.engine.get_many([log_key(key, version + 1) for key, version in saved.items()])
         versions.update(pair for pair, record in zip(saved.items(), records, strict=True) if record is None)
     return versions, rest

@@ -89,7 +89,7 @@ class DigestIndex:
             if len(at) != len(message.timelines):
                 raise InvalidRequest(f"malformed AskDigests: {len(at)} versions for {len(message.timelines)} timelines")
             return list(zip(message.timelines, at, strict=True)), b""
-        self.core.save_all_meta()
+        self.core.meta_rows.save_all()
         start = message.cursor or bucket_prefix(max(message.bucket, 0))
         yield from self.core.upcoming.announce([Need(start, Part.NAMES)])
         if message.table:
@@ -193,7 +193,7 @@ class _Page(BulkAnswer):
         if self.core.quarantine.has_lost(key):  # the others can still be compared
             self.found.append(_Found(-1, -1, None, 0, 0))
             return False
-        self.core.set_subject(key)
+        self.core.isolation.set_subject(key)
         _, at = self._asked[self.done]
         found = yield from self._index.read(key, at, self._wiped.get(key, NO_WIPED))
         self._add(key, at, found)
@@ -204,8 +204,8 @@ class _Page(BulkAnswer):
         held, is_found = self.core.held_versions, found.digest is not None
         if is_found and at >= 0:
             held.release(key)
-        elif key in held or (not is_found and at < self.core.read_only(key).chosen):
-            held.hold(self.core.read_only(key))
+        elif key in held or (not is_found and at < self.core.timelines.read_only(key).chosen):
+            held.hold(self.core.timelines.read_only(key))
         self.found.append(found)
         self._size += found.nbytes
 
@@ -223,9 +223,9 @@ class _Digest:
 
     def read(self, whole: bool) -> Slices[_Found | None]:
         """Return the digest; None if rows of the version may have been removed during the read."""
-        timeline = self._core.timeline(self._key)
+        timeline = self._core.timelines.of(self._key)
         at = timeline.chosen if self._at < 0 else self._at
-        system = self._core.timeline(system_timeline(bucket_of(self._key)))
+        system = self._core.timelines.of(system_timeline(bucket_of(self._key)))
         pinned = PinnedTimeline(self._core, timeline, system, at)
         is_cleared = 0 < at <= timeline.cleared
         if is_cleared and (held := self._core.held_versions.deletions_at(timeline, at)):
@@ -243,7 +243,7 @@ class _Digest:
                 return None
             nbytes += _add_rows(digest, newest.of(part), is_linked)
             if pinned.has_more and not whole:
-                self._core.tails.hold(self._core.read_only(self._key), QUERY, at)
+                self._core.tails.hold(self._core.timelines.read_only(self._key), QUERY, at)
                 yield
         nbytes += _add_rows(digest, newest.last(), is_linked)
         return _Found(at, pinned.system_version, digest.digest() + ids, pinned.last_write_batch, nbytes, pinned.wiped)
@@ -253,7 +253,7 @@ class _Digest:
         ids = self._of_ids(state, state.chosen, lambda low, high: [row for row in log if low <= row[NAME] < high])
         digest = hashlib.blake2b(digest_size=ROWS_BYTES)
         nbytes = _LEAST_BYTES + _add_rows(digest, visible, self._rule_of_links())
-        system, batch = self._core.timeline(system_timeline(bucket_of(self._key))), last_batch([state])
+        system, batch = self._core.timelines.of(system_timeline(bucket_of(self._key))), last_batch([state])
         return _Found(state.chosen, system.chosen, digest.digest() + ids, batch, nbytes, state.wiped)
 
     def _of_ids(self, state: State, at: int, scan: Callable[[bytes, bytes], Iterable[Row]]) -> bytes:

@@ -37,15 +37,6 @@ class Core(ReplicaState):
         self.meta_rows = MetaRows(self, self.isolation)
         self.timelines = TimelineCache(self, self.isolation, self.meta_rows, self.held_messages)
         self.timers = Timers(self.timelines.served)
-        # BEGIN former names
-        self.timeline, self.read_only = self.timelines.of, self.timelines.read_only
-        self.chosen_of, self.holds, self.peek = self.timelines.chosen_of, self.timelines.holds, self.timelines.peek
-        self.occupied, self.in_memory = self.timelines.occupied, self.timelines.in_memory
-        self.reply, self.replies, self.isolate = self.outbox.reply, self.outbox.replies, self.isolation.isolate
-        self.save_all_meta, self.set_subject = self.meta_rows.save_all, self.isolation.set_subject
-        self.even_in_quarantine, self.evict = self.timelines.even_in_quarantine, self.timelines.evict
-        self.shrink = self.timelines.shrink
-        # END former names
 
         # Records on disk. Each is updated in the same batch as the change that it describes.
         self.staging = Staging(self)  # first: the others may read rows of items
@@ -64,12 +55,6 @@ class Core(ReplicaState):
         self.summaries = BucketSummaries(self, self.expiry, self.timelines)
         self.on_touched, self.meta_rows.on_all_saved = self.journal.note, self.journal.meta_saved
         self.engine.before_commit = self._before_commit
-
-    # BEGIN former names
-    subject = property(lambda self: self.isolation.subject, lambda self, key: setattr(self.isolation, "subject", key))
-    relearned_bytes = property(lambda self: self.timelines.relearned_bytes)
-    messages = property(lambda self: self.outbox.messages)
-    # END former names
 
     def replace_row(self, name: bytes, row: bytes) -> None:
         """Overwrite a row so that erasure rewrites the files with its earlier content: it goes by deletions."""

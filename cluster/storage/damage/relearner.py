@@ -208,7 +208,7 @@ class Relearner:
     ) -> Script[Batch]:
         step, now = self._steps.of(replica), self._node.now
         placement = replica.handover.placement
-        received_before = replica.core.relearned_bytes
+        received_before = replica.core.timelines.relearned_bytes
         batch = step(lambda r: r.relearning.begin(*keys, lists))
 
         def advance() -> int:  # nothing is left to copy once buckets move
@@ -224,7 +224,7 @@ class Relearner:
         for peer, entries in batch.unsettled.items():
             settle = Settle(list(entries), pack_i64(list(entries.values())), int(1000 * RETRY_S))
             yield from Query(settle, Settled, Patience(ASK_S)).ask_all([self._node.peers()[peer]])
-        yield Sleep(self._node.pause_after_copying_s(replica.core.relearned_bytes - received_before))
+        yield Sleep(self._node.pause_after_copying_s(replica.core.timelines.relearned_bytes - received_before))
         if self._left is None:  # else it is a routine pass, which would look like progress for ever
             self._batches += 1
         return batch
@@ -251,7 +251,7 @@ class Relearner:
 
 def _work_done(replica: Replica) -> int:
     """Return a number that grows while timelines are relearned, and by no other catching up."""
-    return replica.core.relearned_bytes + replica.relearning.deleted_rows
+    return replica.core.timelines.relearned_bytes + replica.relearning.deleted_rows
 
 
 def _moving(replica: Replica) -> list[KeyRange]:

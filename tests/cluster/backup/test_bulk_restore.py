@@ -99,7 +99,7 @@ def test_a_replica_gets_the_same_rows_as_from_single_states(
                 for meta in metas.values():
                     meta.written = 0
                 found.extend([rows_of(new, ITEM), metas, list(rows_of(new, LOG)), list(rows_of(new, TASK))])
-                assert core_of(new).holds(PLAIN) == singly
+                assert core_of(new).timelines.holds(PLAIN) == singly
 
         async with ScriptedCluster(tmp_path / str(singly), name="b") as new:
             await restore(new, backup[0], QUICK, progress=look)
@@ -157,7 +157,7 @@ def test_a_backup_leaves_out_old_ids_after_the_upgrade_and_no_retry_is_applied_t
             assert await ids_in_backup(old, gated, "one") == [[(1, [FIRST_ATTEMPT])]]
         async with ScriptedCluster(tmp_path / "b", name="b") as new:
             await restore(new, target, ALL_OLD)
-            assert core_of(new).read_only(RETRIED).forgotten == stamp_of(FIRST_ATTEMPT)
+            assert core_of(new).timelines.read_only(RETRIED).forgotten == stamp_of(FIRST_ATTEMPT)
             assert (await write(new, RETRIED, FIRST_ATTEMPT))[0] != OK
             assert (await write(new, RETRIED, stamp_at(time.time() + 5) + b"a new call"))[0] == OK
 
@@ -178,7 +178,7 @@ def test_what_was_known_of_the_empty_cluster_ends_and_a_changed_row_is_found(bac
                     core.engine.put(name, core.engine.get(name).swapcase())
 
             assert await version() == 0
-            core.evict(core.timeline(PLAIN))  # only the version cache knows it
+            core.timelines.evict(core.timelines.of(PLAIN))  # only the version cache knows it
             position = core.journal.end()
             with pytest.raises(Corrupt, match="storage-0-0 differs"):
                 await restore(new, backup[0], ALL_OLD, progress=flip)

@@ -217,7 +217,7 @@ def test_a_learner_that_can_be_compared_with_no_peer_votes_and_they_catch_up_wit
         return answers
 
     assert play_script(catch_up(step, lambda: group.members[1].now, 2, "r2"), carry_out) == 1
-    assert group.replica(1).core.timeline(owner_key("alice")).chosen == 21
+    assert group.replica(1).core.timelines.of(owner_key("alice")).chosen == 21
 
 
 def test_a_learner_takes_no_answer_of_another_life_than_the_one_that_was_fenced() -> None:
