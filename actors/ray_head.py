@@ -22,8 +22,8 @@ from collections.abc import Callable
 from importlib.metadata import distribution
 from typing import Any
 
+from ..cluster.base.support.system_calls import has_lost_a_child
 from ..cluster.errors import ConfigError
-from ..cluster.support.system_calls import has_lost_a_child
 from .runtime import ray_internals
 from .runtime.proxies import proxy_exceptions
 

@@ -12,17 +12,17 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ..cluster.client.sync_store import Store
-from ..cluster.client.types import GatewayAccess
+from ..cluster.api.client.sync_store import Store
+from ..cluster.api.client.types import GatewayAccess
+from ..cluster.base.status.actors import SERVING
 from ..cluster.errors import Unavailable
-from ..cluster.status.actors import SERVING
 from .runtime.interrupts import signals_deferred
 from .runtime.local_ray import apply_settings, start_local_ray, stop_local_ray
 from .runtime.ray_guest import preserve_process_state
 from .runtime.ray_session import connect_ray, is_connected
 
 if TYPE_CHECKING:
-    from ..cluster.config.model import Config
+    from ..cluster.model.config.model import Config
     from .lifecycle.node_lifecycle import Progress
 
 
@@ -43,9 +43,9 @@ class TemporaryStore(Store):
         return {**super().status(timeout_s=timeout_s), "gateways": wait_for_gateways(self._namespace, timeout_s)}
 
     def _add_gateway(self, namespace: str, timeout_s: float) -> None:
-        from ..cluster.connection.cluster_store import ClusterStore
-        from ..cluster.http.gateway.rights import ALL_TABLES, VERBS, Rights
-        from ..cluster.http.gateway.tokens import create_token
+        from ..cluster.api.connection.cluster_store import ClusterStore
+        from ..cluster.api.http.gateway.rights import ALL_TABLES, VERBS, Rights
+        from ..cluster.api.http.gateway.tokens import create_token
         from .control.gateways import start_gateways
 
         assert isinstance(self._store, ClusterStore), "it talks to the nodes"
@@ -68,7 +68,7 @@ def temporary_cluster(*, namespace: str = "timetier", timeout_s: float = 600.0) 
     is quicker with `timetier.local()`. Raises ConfigError if a cluster runs in that namespace already, Unavailable if
     the start fails.
     """
-    from ..cluster.config.model import GatewayConfig, load_config
+    from ..cluster.model.config.model import GatewayConfig, load_config
     from .client.connection import connect_async
     from .client.redirection import cluster_in_test
 

@@ -27,9 +27,9 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph
 from timetier.actors.control.gateways import start_gateways
 from timetier.actors.temporary import running_cluster
-from timetier.cluster.config.model import GatewayConfig, load_config
-from timetier.cluster.http.gateway.rights import VERBS, Rights
-from timetier.cluster.http.gateway.tokens import create_token
+from timetier.cluster.api.http.gateway.rights import VERBS, Rights
+from timetier.cluster.api.http.gateway.tokens import create_token
+from timetier.cluster.model.config.model import GatewayConfig, load_config
 from timetier.integrations.langgraph import TimeTierSaver
 
 from .harness.command import Output, Report, output_options, progress, temporary_folder

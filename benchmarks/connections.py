@@ -15,14 +15,14 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 
 import click
-from timetier.cluster.carriers.base import CallError
-from timetier.cluster.carriers.direct import DirectCarrier, DirectServer, NodeTls, host_id
-from timetier.cluster.config.defaults import NETWORK_MAX_CONNECTIONS
-from timetier.cluster.messages import BlockBytes, Message, Ping
-from timetier.cluster.placement.address import Address
-from timetier.cluster.support.event_loop import new_event_loop
-from timetier.cluster.support.garbage_collector import collect_rarely
-from timetier.cluster.support.open_files import allowed_connections
+from timetier.cluster.base.support.event_loop import new_event_loop
+from timetier.cluster.base.support.garbage_collector import collect_rarely
+from timetier.cluster.base.support.open_files import allowed_connections
+from timetier.cluster.infra.carriers.base import CallError
+from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer, NodeTls, host_id
+from timetier.cluster.model.config.defaults import NETWORK_MAX_CONNECTIONS
+from timetier.cluster.model.messages import BlockBytes, Message, Ping
+from timetier.cluster.model.placement.address import Address
 
 from .harness.command import Output, Report, output_options, progress, temporary_folder
 from .harness.machine import describe_machine

@@ -28,8 +28,8 @@ from typing import Any, NamedTuple
 
 import click
 from timetier import AsyncConsumer
-from timetier.cluster.client.sync_store import Store
-from timetier.cluster.config.model import Config
+from timetier.cluster.api.client.sync_store import Store
+from timetier.cluster.model.config.model import Config
 from timetier.jobs.bench.data import Dataset
 from timetier.jobs.commands.common import table_of
 

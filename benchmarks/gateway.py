@@ -30,9 +30,9 @@ from pathlib import Path
 import click
 from timetier import Table, connect, connect_async
 from timetier.actors.temporary import running_cluster
-from timetier.cluster.config.model import GatewayConfig, load_config
-from timetier.cluster.http.gateway.rights import VERBS, Rights
-from timetier.cluster.http.gateway.tokens import create_token
+from timetier.cluster.api.http.gateway.rights import VERBS, Rights
+from timetier.cluster.api.http.gateway.tokens import create_token
+from timetier.cluster.model.config.model import GatewayConfig, load_config
 
 from .harness.command import Output, Report, output_options, progress, temporary_folder
 from .harness.machine import describe_machine

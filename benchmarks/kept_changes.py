@@ -20,9 +20,9 @@ from typing import Any
 
 import click
 from timetier import Table
-from timetier.cluster.client.sync_store import Store
-from timetier.cluster.config import defaults
-from timetier.cluster.config.model import Config
+from timetier.cluster.api.client.sync_store import Store
+from timetier.cluster.model.config import defaults
+from timetier.cluster.model.config.model import Config
 from timetier.jobs.commands.common import table_of
 
 from .harness.command import Output, Report, output_options, progress, temporary_folder

@@ -20,8 +20,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-from timetier.cluster.client.table import AsyncTable
-from timetier.cluster.config.model import Config
+from timetier.cluster.api.client.table import AsyncTable
+from timetier.cluster.model.config.model import Config
 
 from .harness.nodes import NodeProcesses, open_store, with_one_replica
 from .harness.processes import cpu_seconds

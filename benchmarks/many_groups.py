@@ -20,22 +20,22 @@ from typing import Any
 import click
 import msgspec
 from timetier.actors.control.restart_waves import next_wave
-from timetier.cluster.carriers.direct import DirectCarrier, host_id
-from timetier.cluster.catalog.table_changes import changes_page
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import BUCKETS_PER_GROUP, Config, ZonesConfig
-from timetier.cluster.config.placement import NodePlace, place_nodes
-from timetier.cluster.consumers.membership import Assignment, Membership
-from timetier.cluster.identity.folder_identity import TOKEN_BITS
-from timetier.cluster.messages import OwnersList, TableChanges
-from timetier.cluster.node_names import TIERS, NodeName, node_name
-from timetier.cluster.placement.address import Address
-from timetier.cluster.placement.routing import Routing
-from timetier.cluster.placement.topology import Topology
-from timetier.cluster.placement.topology_codec import decode_topology
-from timetier.cluster.scripting.view import View
-from timetier.cluster.support.formatting import size
-from timetier.cluster.timelines.partitions import PARTITIONS
+from timetier.cluster.access.catalog.table_changes import changes_page
+from timetier.cluster.access.consumers.membership import Assignment, Membership
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.base.node_names import TIERS, NodeName, node_name
+from timetier.cluster.base.support.formatting import size
+from timetier.cluster.infra.carriers.direct import DirectCarrier, host_id
+from timetier.cluster.infra.folders.folder_identity import TOKEN_BITS
+from timetier.cluster.infra.scripting.view import View
+from timetier.cluster.model.config.model import BUCKETS_PER_GROUP, Config, ZonesConfig
+from timetier.cluster.model.config.placement import NodePlace, place_nodes
+from timetier.cluster.model.messages import OwnersList, TableChanges
+from timetier.cluster.model.placement.address import Address
+from timetier.cluster.model.placement.routing import Routing
+from timetier.cluster.model.placement.topology import Topology
+from timetier.cluster.model.placement.topology_codec import decode_topology
+from timetier.cluster.model.timelines.partitions import PARTITIONS
 
 from .harness.command import Output, Report, output_options, progress, temporary_folder
 from .harness.machine import describe_machine

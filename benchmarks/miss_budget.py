@@ -22,14 +22,14 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from timetier.cluster.carriers.direct import DirectCarrier, DirectServer, host_id
-from timetier.cluster.client.table import AsyncTable
-from timetier.cluster.config.model import Config
-from timetier.cluster.messages import encode
-from timetier.cluster.storage.rocksdb.engine import RocksEngine
-from timetier.cluster.storage.service import StorageService
-from timetier.cluster.support.event_loop import new_event_loop
-from timetier.cluster.support.garbage_collector import collect_rarely
+from timetier.cluster.api.client.table import AsyncTable
+from timetier.cluster.base.support.event_loop import new_event_loop
+from timetier.cluster.base.support.garbage_collector import collect_rarely
+from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer, host_id
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.messages import encode
+from timetier.cluster.nodes.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.nodes.storage.service import StorageService
 from timetier.jobs.bench.data import Dataset
 from timetier.jobs.commands.common import table_of
 

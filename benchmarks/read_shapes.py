@@ -17,9 +17,9 @@ from statistics import median
 from typing import Any, NamedTuple
 
 import click
-from timetier.cluster.client.table import AsyncTable
-from timetier.cluster.config.model import Config
-from timetier.cluster.support.garbage_collector import collect_rarely
+from timetier.cluster.api.client.table import AsyncTable
+from timetier.cluster.base.support.garbage_collector import collect_rarely
+from timetier.cluster.model.config.model import Config
 from timetier.jobs.commands.common import table_of
 
 from .harness.command import Output, Report, output_options, progress, temporary_folder

@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import Any
 
 import click
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import Config, load_config
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.model.config.model import Config, load_config
 from timetier.jobs.bench.data import Dataset
 from timetier.jobs.bench.run import TimeTierSubject
 from timetier.jobs.bench.workloads import PAGE, WORKLOADS, Bench, client_cpu

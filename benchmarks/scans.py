@@ -36,9 +36,9 @@ import pyarrow.compute as pc
 from timetier import Store, connect
 from timetier.actors.runtime.local_ray import find_local_ray
 from timetier.actors.temporary import running_cluster
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import Config
-from timetier.cluster.router.sink_options import SinkOptions
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.operations.router.sink_options import SinkOptions
 from timetier.jobs.commands.common import table_of
 
 from .harness.command import Output, Report, output_options, progress, temporary_folder

@@ -13,8 +13,12 @@ import click
 
 from ..actors.client.backup_reports import BackupReports
 from ..actors.client.connection import connect_async
-from ..cluster.backup.check import check_in_shares
-from ..cluster.backup.destinations import (
+from ..cluster.api.connection.cluster_store import ClusterStore
+from ..cluster.base.status.backups import EMPTY
+from ..cluster.errors import Corrupt, InvalidRequest, Rejected, TimeTierError, Unavailable
+from ..cluster.infra.carriers.reserved_places import use_reserved_places
+from ..cluster.infra.scripting.drive import drive
+from ..cluster.operations.backup.archive.destinations import (
     LastBackup,
     describe_loss,
     known_folders,
@@ -22,24 +26,25 @@ from ..cluster.backup.destinations import (
     note_folder,
     record_backup,
 )
-from ..cluster.backup.erasure_files import write_records
-from ..cluster.backup.erasure_folders import RecordFolder
-from ..cluster.backup.held_up import require_groups, require_no_loss, unless_held_up
-from ..cluster.backup.order import BackupSettings
-from ..cluster.backup.prune import prune_backups
-from ..cluster.backup.reader import complete_backups, read_manifest
-from ..cluster.backup.redacted_uri import RedactedUri
-from ..cluster.backup.survivors import with_survivors_hint
-from ..cluster.backup.take import BackupProgress, BackupReport, backup_name, take_backup
-from ..cluster.backup.target import Target
-from ..cluster.backup.writer import claim_folder, is_claimed_by_another, require_folder, require_known
-from ..cluster.carriers.reserved_places import use_reserved_places
-from ..cluster.connection.cluster_store import ClusterStore
-from ..cluster.errors import Corrupt, InvalidRequest, Rejected, TimeTierError, Unavailable
-from ..cluster.scripting.drive import drive
-from ..cluster.sink.settings import SinkSettings
-from ..cluster.sink.storage_calls import tables_in_use
-from ..cluster.status.backups import EMPTY
+from ..cluster.operations.backup.archive.erasure_files import write_records
+from ..cluster.operations.backup.archive.erasure_folders import RecordFolder
+from ..cluster.operations.backup.archive.reader import complete_backups, read_manifest
+from ..cluster.operations.backup.archive.redacted_uri import RedactedUri
+from ..cluster.operations.backup.archive.target import Target
+from ..cluster.operations.backup.archive.writer import (
+    claim_folder,
+    is_claimed_by_another,
+    require_folder,
+    require_known,
+)
+from ..cluster.operations.backup.salvage.survivors import with_survivors_hint
+from ..cluster.operations.backup.take.held_up import require_groups, require_no_loss, unless_held_up
+from ..cluster.operations.backup.take.order import BackupSettings
+from ..cluster.operations.backup.take.take import BackupProgress, BackupReport, backup_name, take_backup
+from ..cluster.operations.backup.upkeep.check import check_in_shares
+from ..cluster.operations.backup.upkeep.prune import prune_backups
+from ..cluster.operations.sink.settings import SinkSettings
+from ..cluster.operations.sink.storage_calls import tables_in_use
 
 _NICENESS = 10  # a backup must not take processor time from readers
 _MOST_NOTES = 3

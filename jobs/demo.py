@@ -27,21 +27,21 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ..cluster.cold_placement import ObjectPrefix, checked_endpoint, checked_region
+from ..cluster.base.node_names import in_tiers
+from ..cluster.base.status.nodes import NodeStatus
+from ..cluster.base.support import formatting
+from ..cluster.base.support.durable_file import make_folder_durably
+from ..cluster.base.support.system_entries import SYSTEM_ENTRIES
 from ..cluster.errors import InvalidRequest, Unavailable
-from ..cluster.logs.lines import FOLDER as LOGS
-from ..cluster.node_names import in_tiers
-from ..cluster.status.nodes import NodeStatus
-from ..cluster.support import formatting
-from ..cluster.support.durable_file import make_folder_durably
-from ..cluster.support.system_entries import SYSTEM_ENTRIES
+from ..cluster.model.placement.cold_placement import ObjectPrefix, checked_endpoint, checked_region
+from ..cluster.operations.logs.lines import FOLDER as LOGS
 from .commands.common import json_option, keep_stdout_clean, note, one_line, progress, show, table_of
 from .commands.scale import checked_by, cold_prefix
 from .commands.sink import follow_sink
 from .commands.tiers import costs_json, costs_text, curves_text, disks_json, run_tiers
 
 if TYPE_CHECKING:
-    from ..cluster.client.sync_store import Store, Table
+    from ..cluster.api.client.sync_store import Store, Table
     from .loading.load import LoadReport
 
 
@@ -199,8 +199,8 @@ def own_prefix(below: ObjectPrefix, *, keep: bool) -> Iterator[ObjectPrefix]:
     """Yield a new prefix that has passed the probe. Unless `keep`, empty it at the end, even after an error."""
     import asyncio
 
-    from ..cluster.object_stores.cloud import open_store
-    from ..cluster.object_stores.probe import probe
+    from ..cluster.infra.object_stores.cloud import open_store
+    from ..cluster.infra.object_stores.probe import probe
 
     prefix = ObjectPrefix(f"{below.url}/demo-{secrets.token_hex(6)}", below.endpoint, below.region)
     store = open_store(prefix.url, prefix.endpoint, prefix.region)
@@ -234,7 +234,7 @@ def _own_cluster(
     """
     from .. import connect
     from ..actors.temporary import running_cluster
-    from ..cluster.config.model import load_config
+    from ..cluster.model.config.model import load_config
 
     config = load_config(None)
     config = config.model_copy(update={"cold": config.cold.with_prefix(prefix)})
@@ -373,7 +373,7 @@ def _sink(cut_off: int, report: DemoReport, advance: Progress) -> None:
     import asyncio
 
     from ..actors.router.sink_jobs import SinkOptions
-    from ..cluster.status.job_states import SUCCEEDED
+    from ..cluster.base.status.job_states import SUCCEEDED
     from .sample import SAMPLE_TABLE
 
     options = SinkOptions(before=cut_off, by_event_time=True, table=SAMPLE_TABLE)
@@ -448,7 +448,7 @@ def _kill_and_continue(
 
 def _wait_until_all_serve(since: float) -> float:
     """Wait until every node serves again, and return the seconds since `since`. Raises Unavailable on time-out."""
-    from ..cluster.status.actors import SERVING_STATES
+    from ..cluster.base.status.actors import SERVING_STATES
 
     while time.perf_counter() - since < RECOVERY_S:
         states = {node["node"]: node["state"] for node in _nodes()}
@@ -471,7 +471,7 @@ def _read_newest(
     table: Table, expected_items: Expected, report: DemoReport, rng: random.Random, advance: Progress
 ) -> None:
     """Read the newest page of timelines that were active in the last year, and compare its ages with all items'."""
-    from ..cluster.timelines.ages import BIN_NAMES, edges_of
+    from ..cluster.model.timelines.ages import BIN_NAMES, edges_of
 
     now_us = time.time_ns() // 1_000
     edges = edges_of(now_us, int(MICROSECONDS))
@@ -492,7 +492,7 @@ def _read_newest(
 
 def _up_to_age(timestamps: list[int], edges: list[int]) -> list[float]:
     """Return the share of timestamps up to each age, the youngest first."""
-    from ..cluster.timelines.ages import BINS, bin_of, youngest_first
+    from ..cluster.model.timelines.ages import BINS, bin_of, youngest_first
 
     counts = Counter(bin_of(timestamp, edges) for timestamp in timestamps)
     sums = itertools.accumulate(youngest_first([counts[number] for number in range(BINS)]))

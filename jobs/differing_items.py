@@ -6,14 +6,14 @@ from collections import deque
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ..cluster.admin.compare import Difference
 from ..cluster.errors import Unavailable
-from ..cluster.keys import split_item_key
-from ..cluster.messages import DELETE, Dump, Dumped
-from ..cluster.placement.topology import Topology
-from ..cluster.replica.state.rows import ROW_HEAD_BYTES, VERSION_BYTES, row_head_of, version_of
-from ..cluster.scripting.effects import Script
-from ..cluster.scripting.replicas import Patience, Query
+from ..cluster.infra.scripting.effects import Script
+from ..cluster.infra.scripting.replicas import Patience, Query
+from ..cluster.model.keys import split_item_key
+from ..cluster.model.messages import DELETE, Dump, Dumped
+from ..cluster.model.placement.topology import Topology
+from ..cluster.nodes.replica.state.rows import ROW_HEAD_BYTES, VERSION_BYTES, row_head_of, version_of
+from ..cluster.operations.admin.compare import Difference
 
 SHOWN_BYTES = 200
 _PIECE_BYTES = 256 << 10

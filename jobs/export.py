@@ -25,13 +25,13 @@ import pyarrow.compute as pc
 import pyarrow.fs
 import pyarrow.parquet
 
-from ..cluster.backup.redacted_uri import RedactedUri
-from ..cluster.backup.target import Target
+from ..cluster.base.support import system_calls
+from ..cluster.base.support.durable_file import sync_folder
+from ..cluster.base.support.nameless_file import give_name, open_nameless
 from ..cluster.errors import InvalidRequest, Unavailable
-from ..cluster.object_stores.files import BucketFiles
-from ..cluster.support import system_calls
-from ..cluster.support.durable_file import sync_folder
-from ..cluster.support.nameless_file import give_name, open_nameless
+from ..cluster.infra.object_stores.files import BucketFiles
+from ..cluster.operations.backup.archive.redacted_uri import RedactedUri
+from ..cluster.operations.backup.archive.target import Target
 from .loading.item_fields import BASE64_SUFFIX
 
 SCHEMA = pa.schema({"owner": pa.binary(), "timestamp": pa.int64(), "id": pa.binary(), "value": pa.binary()})

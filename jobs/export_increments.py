@@ -10,18 +10,18 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import partial
 
-from ..cluster.datasets.whole_table import Selection
+from ..cluster.access.datasets.whole_table import Selection
+from ..cluster.access.requests.table_unit import is_compact_date
+from ..cluster.base.support import formatting
+from ..cluster.base.support.iso_times import EXAMPLES, iso_ns
 from ..cluster.errors import InvalidRequest
-from ..cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, timeline_key
-from ..cluster.messages import ClockReading
-from ..cluster.scripting.bucket_ownership import ask_group, groups_in_use
-from ..cluster.scripting.clocks import MAX_STEP_US, cluster_time
-from ..cluster.scripting.effects import Script
-from ..cluster.scripting.view import View
-from ..cluster.support import formatting
-from ..cluster.support.iso_times import EXAMPLES, iso_ns
-from ..cluster.timelines.times import MICROSECONDS
-from ..cluster.transport.table_unit import is_compact_date
+from ..cluster.infra.scripting.bucket_ownership import ask_group, groups_in_use
+from ..cluster.infra.scripting.clocks import MAX_STEP_US, cluster_time
+from ..cluster.infra.scripting.effects import Script
+from ..cluster.infra.scripting.view import View
+from ..cluster.model.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, timeline_key
+from ..cluster.model.messages import ClockReading
+from ..cluster.model.timelines.times import MICROSECONDS
 
 OVERLAP_US = 2 * MAX_STEP_US  # a step back that the clocks follow, and as much again for a write that is under way
 

@@ -9,14 +9,14 @@ from concurrent.futures import CancelledError, Future
 from functools import partial
 from typing import Any, NamedTuple
 
-from ..cluster.catalog.timeline_listing import list_timelines
-from ..cluster.datasets.access import RunOnLoop, TableAccess
-from ..cluster.datasets.dataset import DatasetColumns
-from ..cluster.datasets.whole_table import Selection, TableScan
-from ..cluster.placement.bucket_set import BucketSet
-from ..cluster.placement.topology import TablePolicy
-from ..cluster.scripting.shares import ProgressSum, Runner, Share, Site
-from ..cluster.support.headway import note_headway
+from ..cluster.access.catalog.timeline_listing import list_timelines
+from ..cluster.access.datasets.access import RunOnLoop, TableAccess
+from ..cluster.access.datasets.dataset import DatasetColumns
+from ..cluster.access.datasets.whole_table import Selection, TableScan
+from ..cluster.base.support.headway import note_headway
+from ..cluster.infra.scripting.shares import ProgressSum, Runner, Share, Site
+from ..cluster.model.placement.bucket_set import BucketSet
+from ..cluster.model.placement.topology import TablePolicy
 from .export import FORMATS, Tally
 
 

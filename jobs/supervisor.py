@@ -31,9 +31,9 @@ from ..actors.runtime.local_ray import (
     stop_local_ray,
 )
 from ..actors.runtime.supervisor_lock import is_ending, is_in_place, sign, take_lock
+from ..cluster.base.support.helper_process import with_own_isolation
 from ..cluster.errors import ConfigError, TimeTierError
-from ..cluster.logs.writer import start_log
-from ..cluster.support.helper_process import with_own_isolation
+from ..cluster.operations.logs.writer import start_log
 
 RUNS_IN_PART = 3
 """Exit status of `timetier up --supervised` if the cluster runs, but not all of its nodes serve."""

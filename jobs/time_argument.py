@@ -6,8 +6,8 @@ import contextlib
 
 import click
 
+from ..cluster.base.support.iso_times import EXAMPLES, iso_ns
 from ..cluster.errors import InvalidRequest
-from ..cluster.support.iso_times import EXAMPLES, iso_ns
 
 
 def time(text: str) -> int | str:

@@ -11,13 +11,13 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from ..cluster.config.model import Config, DashboardConfig, NetworkConfig
-from ..cluster.config.yaml_file import ConfigDocument, describe_errors, read_document
-from ..cluster.connection.local_stores import NAMESPACE
+from ..cluster.api.connection.local_stores import NAMESPACE
+from ..cluster.base.support.helper_process import working_folder
 from ..cluster.errors import ConfigError, InvalidRequest
-from ..cluster.identity.folder_identity import Refused
-from ..cluster.router.state.new_policies import check_sections
-from ..cluster.support.helper_process import working_folder
+from ..cluster.infra.folders.folder_identity import Refused
+from ..cluster.model.config.model import Config, DashboardConfig, NetworkConfig
+from ..cluster.model.config.yaml_file import ConfigDocument, describe_errors, read_document
+from ..cluster.operations.router.state.new_policies import check_sections
 
 ConfigLike = Mapping[str, Any] | str | os.PathLike[str]
 

@@ -6,14 +6,14 @@ import contextlib
 import errno
 from contextlib import AsyncExitStack
 
-from ..cluster.client.types import GatewayAccess
-from ..cluster.connection.cluster_store import ClusterStore
+from ..cluster.api.client.types import GatewayAccess
+from ..cluster.api.connection.cluster_store import ClusterStore
+from ..cluster.api.http.gateway.rights import ALL_TABLES, VERBS, Rights
+from ..cluster.api.http.gateway.server import Gateway
+from ..cluster.api.http.gateway.tokens import create_token, digest_of, read_tokens, revoke_token
+from ..cluster.base.support.durable_file import write_durably
+from ..cluster.base.support.own_folder import OwnFolder
 from ..cluster.errors import ConfigError
-from ..cluster.http.gateway.rights import ALL_TABLES, VERBS, Rights
-from ..cluster.http.gateway.server import Gateway
-from ..cluster.http.gateway.tokens import create_token, digest_of, read_tokens, revoke_token
-from ..cluster.support.durable_file import write_durably
-from ..cluster.support.own_folder import OwnFolder
 
 TOKEN_NAME = "dev"
 TOKEN_FILE = "gateway-token"

@@ -8,22 +8,22 @@ import os
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
-from ..cluster.cache.service import CacheService
-from ..cluster.carriers.base import Then
-from ..cluster.carriers.direct import DirectCarrier, DirectServer, host_id
-from ..cluster.cold.service import ColdService
+from ..cluster.base.node_names import tier_of
+from ..cluster.base.status.actors import SERVING, SERVING_STATES
+from ..cluster.base.support.counters import Counters
 from ..cluster.errors import TimeTierError, Unavailable
-from ..cluster.identity.folder_identity import Identity, has_identity, open_identity
-from ..cluster.messages import AskClock, AskSame, ClockReading, Message, Status, StatusRequest, failure
-from ..cluster.node_names import tier_of
-from ..cluster.placement.address import Address
-from ..cluster.placement.topology import Topology
-from ..cluster.router.state.router_state import RouterState
-from ..cluster.service import Service
-from ..cluster.service_options import cache_options, cold_options
-from ..cluster.status.actors import SERVING, SERVING_STATES
-from ..cluster.storage.service import StorageService
-from ..cluster.support.counters import Counters
+from ..cluster.infra.carriers.base import Then
+from ..cluster.infra.carriers.direct import DirectCarrier, DirectServer, host_id
+from ..cluster.infra.folders.folder_identity import Identity, has_identity, open_identity
+from ..cluster.model.messages import AskClock, AskSame, ClockReading, Message, Status, StatusRequest, failure
+from ..cluster.model.placement.address import Address
+from ..cluster.model.placement.topology import Topology
+from ..cluster.nodes.cache.service import CacheService
+from ..cluster.nodes.cold.service import ColdService
+from ..cluster.nodes.service import Service
+from ..cluster.nodes.service_options import cache_options, cold_options
+from ..cluster.nodes.storage.service import StorageService
+from ..cluster.operations.router.state.router_state import RouterState
 from .clock import BootNote, Clock
 
 STORAGE, CACHE, COLD = NODES = ("storage-0-0", "cache-0-0", "cold-0-0")

@@ -8,14 +8,14 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from ..cluster.connection.cluster_store import ClusterStore
-from ..cluster.router.base import BaseRouter
-from ..cluster.router.long_polls import LongPolls
-from ..cluster.router.sink_options import SinkOptions
-from ..cluster.router.state.router_state import RouterState
-from ..cluster.status.job_states import FAILED, INTERRUPTED, RUNNING, SUCCEEDED
-from ..cluster.status.sink_runs import SinkRun, StartedRun
-from ..cluster.support.error_reasons import root_cause
+from ..cluster.api.connection.cluster_store import ClusterStore
+from ..cluster.base.status.job_states import FAILED, INTERRUPTED, RUNNING, SUCCEEDED
+from ..cluster.base.status.sink_runs import SinkRun, StartedRun
+from ..cluster.base.support.error_reasons import root_cause
+from ..cluster.operations.router.base import BaseRouter
+from ..cluster.operations.router.long_polls import LongPolls
+from ..cluster.operations.router.sink_options import SinkOptions
+from ..cluster.operations.router.state.router_state import RouterState
 from ..cluster.version import release_facts
 from .clock import Clock
 from .nodes import Nodes
@@ -92,7 +92,9 @@ class LocalRouter(BaseRouter):
         return _Run(asyncio.run_coroutine_threadsafe(self._sink(options, run), self._loop))
 
     async def _sink(self, options: SinkOptions, run: str) -> list[str]:
-        from ..cluster.connection.sink_run import sink_once  # most local stores never sink, and should start sooner
+        from ..cluster.operations.sink_job.sink_run import (
+            sink_once,  # most local stores never sink, and should start sooner
+        )
 
         task = asyncio.current_task()
         assert task is not None

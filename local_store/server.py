@@ -13,26 +13,26 @@ from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
-from ..cluster.carriers.base import Carrier
-from ..cluster.catalog.table_listing import written_tables
-from ..cluster.client.types import GatewayAccess
-from ..cluster.config.model import Config
-from ..cluster.connection import local_stores
-from ..cluster.connection.chunk_startup import convert_at_start
-from ..cluster.connection.local_claims import claimed
-from ..cluster.connection.local_connection import LocalClient
-from ..cluster.connection.local_session import Session, path_hash
-from ..cluster.connection.socket_calls import SocketServer
+from ..cluster.access.catalog.table_listing import written_tables
+from ..cluster.api.client.types import GatewayAccess
+from ..cluster.api.connection import local_stores
+from ..cluster.api.connection.local_claims import claimed
+from ..cluster.api.connection.local_connection import LocalClient
+from ..cluster.api.connection.local_session import Session, path_hash
+from ..cluster.api.connection.socket_calls import SocketServer
+from ..cluster.base.status.sink_runs import StartedRun
+from ..cluster.base.support.own_folder import OwnFolder
+from ..cluster.base.support.task_runner import TaskRunner
 from ..cluster.errors import InvalidRequest, TimeTierError
-from ..cluster.identity.folder_identity import FolderLocked
-from ..cluster.router.erasure_keeper import ErasureKeeper
-from ..cluster.router.expiry_guard import Confirm, find_sooner_expiry, refuse
-from ..cluster.router.state.router_state import RouterState
-from ..cluster.scripting.drive import drive
-from ..cluster.scripting.view import View
-from ..cluster.status.sink_runs import StartedRun
-from ..cluster.support.own_folder import OwnFolder
-from ..cluster.support.task_runner import TaskRunner
+from ..cluster.infra.carriers.base import Carrier
+from ..cluster.infra.folders.folder_identity import FolderLocked
+from ..cluster.infra.scripting.drive import drive
+from ..cluster.infra.scripting.view import View
+from ..cluster.model.config.model import Config
+from ..cluster.operations.router.erasure_keeper import ErasureKeeper
+from ..cluster.operations.router.expiry_guard import Confirm, find_sooner_expiry, refuse
+from ..cluster.operations.router.state.router_state import RouterState
+from ..cluster.operations.sink.chunks.startup import convert_at_start
 from ..cluster.version import CLUSTER_VERSION, describe_forced_upgrade
 from .clock import HELD_EXPIRY, BootNote, Clock
 from .config import local_config

@@ -19,15 +19,15 @@ from typing import Any
 
 import msgspec
 
-from ..cluster.config.model import Config
-from ..cluster.connection.local_stores import process_state, remark_on_process
+from ..cluster.api.connection.local_stores import process_state, remark_on_process
+from ..cluster.base.support.helper_frames import frame, read_frame
+from ..cluster.base.support.helper_process import HelperProcess
+from ..cluster.base.support.own_folder import FolderLock, OwnFolder
+from ..cluster.base.support.per_process import PerProcess
+from ..cluster.base.support.unshared_files import close_unshared, open_unshared
 from ..cluster.errors import Unavailable
-from ..cluster.messages import Failure, raise_failure
-from ..cluster.support.helper_frames import frame, read_frame
-from ..cluster.support.helper_process import HelperProcess
-from ..cluster.support.own_folder import FolderLock, OwnFolder
-from ..cluster.support.per_process import PerProcess
-from ..cluster.support.unshared_files import close_unshared, open_unshared
+from ..cluster.model.config.model import Config
+from ..cluster.model.messages import Failure, raise_failure
 
 _LOOK_S = 5.0
 

@@ -13,15 +13,15 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, TypeVar
 
-from ..cluster.config.model import Config
+from ..cluster.base.support.event_loop import new_event_loop
+from ..cluster.base.support.garbage_collector import raise_thresholds, restore_thresholds
+from ..cluster.base.support.helper_frames import frame, read_frame
+from ..cluster.base.support.helper_process import serve_channels
+from ..cluster.base.support.own_folder import FolderLost, OwnFolder, is_at
 from ..cluster.errors import TimeTierError
-from ..cluster.identity.folder_identity import Refused
-from ..cluster.messages import failure
-from ..cluster.support.event_loop import new_event_loop
-from ..cluster.support.garbage_collector import raise_thresholds, restore_thresholds
-from ..cluster.support.helper_frames import frame, read_frame
-from ..cluster.support.helper_process import serve_channels
-from ..cluster.support.own_folder import FolderLost, OwnFolder, is_at
+from ..cluster.infra.folders.folder_identity import Refused
+from ..cluster.model.config.model import Config
+from ..cluster.model.messages import failure
 from .config import explained_errors
 from .server import LocalServer
 from .server_client import Logged, Start, Started

@@ -21,12 +21,10 @@ from collections.abc import Coroutine
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from ..cluster.client.loop_thread import LoopThread
-from ..cluster.config.changes import changed_keys, name_keys
-from ..cluster.config.model import Config
-from ..cluster.connection.local_claims import check_access
-from ..cluster.connection.local_session import Session, mark_open, path_hash
-from ..cluster.connection.local_stores import (
+from ..cluster.api.client.loop_thread import LoopThread
+from ..cluster.api.connection.local_claims import check_access
+from ..cluster.api.connection.local_session import Session, mark_open, path_hash
+from ..cluster.api.connection.local_stores import (
     LOCK_FILE,
     START_S,
     find_local_store,
@@ -34,20 +32,22 @@ from ..cluster.connection.local_stores import (
     is_local_folder,
     remark_on_host,
 )
-from ..cluster.connection.socket_calls import SocketStub
+from ..cluster.api.connection.socket_calls import SocketStub
+from ..cluster.base.support.finalizers import finalize
+from ..cluster.base.support.helper_process import find_python
+from ..cluster.base.support.own_folder import FolderLock, FolderLost, OwnFolder
+from ..cluster.base.support.per_process import PerProcess
+from ..cluster.base.support.unshared_files import close_unshared
 from ..cluster.errors import ConfigError, InvalidRequest, Unavailable
-from ..cluster.router.state.file import StoredState, read_state, state_path
-from ..cluster.support.finalizers import finalize
-from ..cluster.support.helper_process import find_python
-from ..cluster.support.own_folder import FolderLock, FolderLost, OwnFolder
-from ..cluster.support.per_process import PerProcess
-from ..cluster.support.unshared_files import close_unshared
+from ..cluster.model.config.changes import changed_keys, name_keys
+from ..cluster.model.config.model import Config
+from ..cluster.operations.router.state.file import StoredState, read_state, state_path
 from ..cluster.version import CLUSTER_VERSION
 from .config import ConfigLike, explained_errors, local_config
 from .server_client import HelperEnded, ServerProcess
 
 if TYPE_CHECKING:
-    from ..cluster.router.expiry_guard import Confirm
+    from ..cluster.operations.router.expiry_guard import Confirm
     from .server import LocalServer
 
 T = TypeVar("T")

@@ -13,16 +13,16 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 
-from ..cluster.config.schedule import Schedule
+from ..cluster.base.status.job_states import ENDED, FAILED, INTERRUPTED
+from ..cluster.base.status.sink_runs import SinkRun, SinkStatus
+from ..cluster.base.support.counters import Counters
 from ..cluster.errors import Unavailable
-from ..cluster.router.scheduler import JobHandle
-from ..cluster.router.sink_options import SinkOptions
-from ..cluster.router.sink_runs import SinkRuns, is_regular
-from ..cluster.router.state.router_state import RouterState
-from ..cluster.scripting.clocks import MAX_STEP_US
-from ..cluster.status.job_states import ENDED, FAILED, INTERRUPTED
-from ..cluster.status.sink_runs import SinkRun, SinkStatus
-from ..cluster.support.counters import Counters
+from ..cluster.infra.scripting.clocks import MAX_STEP_US
+from ..cluster.model.config.schedule import Schedule
+from ..cluster.operations.router.scheduler import JobHandle
+from ..cluster.operations.router.sink_options import SinkOptions
+from ..cluster.operations.router.sink_runs import SinkRuns, is_regular
+from ..cluster.operations.router.state.router_state import RouterState
 from .clock import Clock
 
 POLL_S = 0.02  # of a run

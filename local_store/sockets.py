@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from ..cluster.support.own_folder import OwnFolder
+from ..cluster.base.support.own_folder import OwnFolder
 from .nodes import STORAGE
 
 # The rest is random, so that no client of this store reaches another one that has taken the folder's path.

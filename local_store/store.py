@@ -9,28 +9,28 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Self, cast
 
-from ..cluster.catalog.table_listing import written_tables
-from ..cluster.client.loop_thread import LoopThread
-from ..cluster.client.sync_store import Store
-from ..cluster.client.twins import blocking
-from ..cluster.client.types import GatewayAccess
-from ..cluster.connection.local_connection import LocalClient
-from ..cluster.connection.local_stores import START_S, has_data
-from ..cluster.connection.sink_following import follow_run
+from ..cluster.access.catalog.table_listing import written_tables
+from ..cluster.api.client.loop_thread import LoopThread
+from ..cluster.api.client.sync_store import Store
+from ..cluster.api.client.twins import blocking
+from ..cluster.api.client.types import GatewayAccess
+from ..cluster.api.connection.local_connection import LocalClient
+from ..cluster.api.connection.local_stores import START_S, has_data
+from ..cluster.base.status.job_states import ENDED, INTERRUPTED, SUCCEEDED
+from ..cluster.base.status.sink_runs import SinkResult
+from ..cluster.base.support.durations import parse_duration
+from ..cluster.base.support.monkey_patches import refuse_frozen_loop
+from ..cluster.base.support.public_names import public
 from ..cluster.errors import InvalidRequest, Unavailable
-from ..cluster.router.sink_options import SinkOptions
-from ..cluster.router.state.new_policies import check_changes
-from ..cluster.scripting.clocks import read_clocks
-from ..cluster.scripting.drive import drive
-from ..cluster.status.job_states import ENDED, INTERRUPTED, SUCCEEDED
-from ..cluster.status.sink_runs import SinkResult
-from ..cluster.support.durations import parse_duration
-from ..cluster.support.monkey_patches import refuse_frozen_loop
-from ..cluster.support.public_names import public
+from ..cluster.infra.scripting.clocks import read_clocks
+from ..cluster.infra.scripting.drive import drive
+from ..cluster.operations.router.sink_options import SinkOptions
+from ..cluster.operations.router.state.new_policies import check_changes
+from ..cluster.operations.sink_job.sink_following import follow_run
 from .clock import HELD_EXPIRY
 
 if TYPE_CHECKING:
-    from ..cluster.router.expiry_guard import Confirm
+    from ..cluster.operations.router.expiry_guard import Confirm
     from .config import ConfigLike
     from .sharing import FolderLike, Share
 
@@ -62,7 +62,7 @@ class AsyncLocalStore(LocalClient):
         return await cls._open_share(Share(folder, config, is_guest=is_guest, never_forks=never_forks, confirm=confirm))
 
     async def _connect_in_child(self) -> Self:
-        from ..cluster.connection.local_claims import check_access
+        from ..cluster.api.connection.local_claims import check_access
         from .config import explained_errors
         from .sharing import Share
 
@@ -134,7 +134,7 @@ class AsyncLocalStore(LocalClient):
         if not isinstance(before, int | str | None):
             raise InvalidRequest(f"before={before!r}: pass a timestamp or an ISO date")
         if isinstance(before, int):
-            from ..cluster.connection.sink_run import check_cut_off  # only now: it imports the whole sink
+            from ..cluster.operations.sink_job.sink_run import check_cut_off  # only now: it imports the whole sink
 
             await check_cut_off(self, None, before)
         options = SinkOptions(before, bool(by_event_time), purge=bool(purge))

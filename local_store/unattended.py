@@ -14,10 +14,10 @@ import contextlib
 import os
 from pathlib import Path
 
-from ..cluster.connection.local_claims import check_access
-from ..cluster.connection.local_session import OPEN_FILE, is_open
-from ..cluster.connection.local_stores import LOCK_FILE, has_data
-from ..cluster.support.own_folder import FolderLock, OwnFolder, is_at
+from ..cluster.api.connection.local_claims import check_access
+from ..cluster.api.connection.local_session import OPEN_FILE, is_open
+from ..cluster.api.connection.local_stores import LOCK_FILE, has_data
+from ..cluster.base.support.own_folder import FolderLock, OwnFolder, is_at
 from .readers import Readers
 from .server import LocalServer
 

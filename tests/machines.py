@@ -36,7 +36,7 @@ from typing import IO, Any, NamedTuple, TypeVar
 import pyarrow.parquet as pq
 import rocksdict
 from timetier.actors.runtime.processes import send_signal, start_time, wait_for_exit
-from timetier.cluster.identity.folder_identity import IDENTITY_FILE, open_identity
+from timetier.cluster.infra.folders.folder_identity import IDENTITY_FILE, open_identity
 
 from .chaos.faults import stop_signals
 from .chaos.network import ZoneNetwork

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import timetier
 from support.waiting import TIMEOUT_S
-from timetier.cluster.support.compiled_sources import COMPILED
+from timetier.cluster.base.support.compiled_sources import COMPILED
 
 ROOT = Path(__file__).parent.parent
 

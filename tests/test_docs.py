@@ -31,7 +31,7 @@ def anchors(page: Path) -> set[str]:
 
 @functools.cache
 def sources() -> list[str]:
-    """Return all files and folders of code, as `/cluster/keys.py` and `/cluster/`."""
+    """Return all files and folders of code, as `/cluster/model/keys.py` and `/cluster/`."""
     names = ("actors", "benchmarks", "cluster", "configs", "examples", "integrations", "jobs", "local_store", "tests")
     folders = [ROOT / name for name in names]
     paths = [*ROOT.glob("*.py"), *folders, *(path for folder in folders for path in folder.rglob("*"))]

@@ -25,7 +25,7 @@ from support.page_samples import assert_sample
 from support.waiting import TIMEOUT_S
 from timetier.actors.runtime.ray_internals import job_client
 from timetier.actors.temporary import temporary_cluster
-from timetier.cluster.transport.changes import Kind
+from timetier.cluster.access.requests.changes import Kind
 
 ROOT = Path(__file__).parent.parent
 NAMESPACE = "test-examples"

@@ -8,7 +8,7 @@ import pytest
 from clusters import delayed_maintenance
 from clusters.scripted_cluster import ScriptedCluster
 from support import virtual_time
-from timetier.cluster.keys import item_key
+from timetier.cluster.model.keys import item_key
 
 
 @pytest.mark.medium

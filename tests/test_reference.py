@@ -11,8 +11,8 @@ import timetier
 import yaml
 from reference import api, commands, configuration, openapi_file, routes, tuning
 from reference.api import CLASSES, FUNCTIONS, arguments_of, description_of, members_of, methods_of, page
-from timetier.cluster.config.changes import _FIXED, changed_keys
-from timetier.cluster.config.model import Config, load_config
+from timetier.cluster.model.config.changes import _FIXED, changed_keys
+from timetier.cluster.model.config.model import Config, load_config
 from timetier.jobs import command_line
 
 USED_BY_TABLES = {"view", "carrier", "ray_dataset", "read_all_items", "read_all_pages", "read_item", "read_page"}

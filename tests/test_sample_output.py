@@ -10,7 +10,7 @@ import pytest
 import timetier
 from support.page_samples import assert_sample, samples
 from support.statuses import actor_status, status_with
-from timetier.cluster.placement.rebalancing import Rebalancing, describe
+from timetier.cluster.model.placement.rebalancing import Rebalancing, describe
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 from timetier.jobs.commands.scale import _cold_text, _storage_text

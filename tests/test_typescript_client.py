@@ -22,9 +22,9 @@ from servers.gateway import ServedGateway, serve_gateway
 from support.chromium import launch_chromium
 from support.npm import ROOT, copy_package, shell
 from support.page_examples import guide_blocks
-from timetier.cluster.http.gateway.rights import VERBS
-from timetier.cluster.http.schema.errors import CODES
-from timetier.cluster.placement.topology import TablePolicy
+from timetier.cluster.api.http.gateway.rights import VERBS
+from timetier.cluster.api.http.schema.errors import CODES
+from timetier.cluster.model.placement.topology import TablePolicy
 
 CLIENT = "clients/typescript"
 RUNTIMES = {

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from clusters.storage_cluster import StorageCluster
 from support import virtual_time
-from timetier.cluster.support.read_threads import ReadThreads
+from timetier.cluster.base.support.read_threads import ReadThreads
 
 DAY_S = 86_400
 USES = {

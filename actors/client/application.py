@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import cast
 
-from ...cluster.client.store import AsyncStore
-from ...cluster.client.sync_store import Store
-from ...cluster.connection.following import Follower
+from ...cluster.api.client.store import AsyncStore
+from ...cluster.api.client.sync_store import Store
+from ...cluster.api.connection.following import Follower
 from . import redirection
 from .connection import connect_application
 

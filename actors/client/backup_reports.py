@@ -9,11 +9,11 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any
 
-from ...cluster.backup.take import BackupProgress, BackupReport
+from ...cluster.base.node_names import ROUTER
+from ...cluster.base.status.backups import REPORT_PERIOD_S, BackupUpdate
+from ...cluster.base.status.job_states import FAILED, INTERRUPTED, RUNNING, SUCCEEDED
 from ...cluster.errors import TimeTierError
-from ...cluster.node_names import ROUTER
-from ...cluster.status.backups import REPORT_PERIOD_S, BackupUpdate
-from ...cluster.status.job_states import FAILED, INTERRUPTED, RUNNING, SUCCEEDED
+from ...cluster.operations.backup.take.take import BackupProgress, BackupReport
 from ..runtime.blocking_calls import in_thread, ray_future
 from ..runtime.names import DASHBOARD
 from ..runtime.ray_session import get_actor, is_ray_client

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from ...cluster.base.node_names import ROUTER
 from ...cluster.errors import InvalidRequest, Unavailable
-from ...cluster.node_names import ROUTER
 from ..runtime.local_ray import find_local_ray
 from ..runtime.names import CHANGE_LOCK
 from ..runtime.ray_session import (

@@ -13,20 +13,20 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, cast
 
-from ...cluster.carriers.base import Carrier
-from ...cluster.carriers.direct import DirectCarrier, host_id
-from ...cluster.client import pickling
-from ...cluster.client.sync_store import Store
-from ...cluster.config.model import Config
-from ...cluster.config.tls import client_tls
-from ...cluster.connection.cluster_store import ClusterStore
-from ...cluster.connection.following import Follower
-from ...cluster.connection.local_connection import LocalClient
+from ...cluster.api.client import pickling
+from ...cluster.api.client.sync_store import Store
+from ...cluster.api.connection.cluster_store import ClusterStore
+from ...cluster.api.connection.following import Follower
+from ...cluster.api.connection.local_connection import LocalClient
+from ...cluster.base.support import formatting
+from ...cluster.base.support.per_process import PerProcess
 from ...cluster.errors import ConfigError, InvalidRequest, Unavailable
-from ...cluster.placement.topology import Topology
-from ...cluster.scripting.shares import Connection, Runner
-from ...cluster.support import formatting
-from ...cluster.support.per_process import PerProcess
+from ...cluster.infra.carriers.base import Carrier
+from ...cluster.infra.carriers.direct import DirectCarrier, host_id
+from ...cluster.infra.carriers.tls import client_tls
+from ...cluster.infra.scripting.shares import Connection, Runner
+from ...cluster.model.config.model import Config
+from ...cluster.model.placement.topology import Topology
 from ...cluster.version import __version__, check_version
 from ..router.stub import RouterStub
 from ..runtime.blocking_calls import in_thread
@@ -40,7 +40,7 @@ from .cluster_search import find_cluster
 from .ray_carrier import RayCarrier, load_node_classes
 
 if TYPE_CHECKING:
-    from ...cluster.datasets.table_data import LiveData, WholeTable
+    from ...cluster.access.datasets.table_data import LiveData, WholeTable
 
 
 _FIRST_CALL_S = 60.0  # with `ray://` Ray starts a process for each client, which takes long on a busy machine

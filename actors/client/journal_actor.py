@@ -7,7 +7,7 @@ from typing import Any, cast
 import ray
 from ray.exceptions import RayActorError
 
-from ...cluster.datasets.repeatable_reads import Chunk, ReadJournal, Segment
+from ...cluster.access.datasets.repeatable_reads import Chunk, ReadJournal, Segment
 from ...cluster.errors import Unavailable
 
 

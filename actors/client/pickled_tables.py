@@ -6,19 +6,19 @@ import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, TypeVar, cast
 
-from ...cluster.client import pickling
-from ...cluster.client.arguments import timeline_of
-from ...cluster.client.changes import BaseWatch
-from ...cluster.client.store_interface import UNKNOWN_BUCKETS, TableStore
-from ...cluster.client.sync_store import Store, _unpickled_store, _unpickled_table
-from ...cluster.client.table import AsyncTable
-from ...cluster.client.typed.codec import codec_of
-from ...cluster.client.watch_marks import NO_CLUSTER, WatchMark
-from ...cluster.connection.resolver import ResolvedTable, Resolver
-from ...cluster.keys import table_bytes
-from ...cluster.placement.topology import TablePolicy
-from ...cluster.transport.changes import Change
-from ...cluster.transport.table_unit import TablePolicies
+from ...cluster.access.requests.changes import Change
+from ...cluster.access.requests.table_unit import TablePolicies
+from ...cluster.api.client import pickling
+from ...cluster.api.client.arguments import timeline_of
+from ...cluster.api.client.changes import BaseWatch
+from ...cluster.api.client.store_interface import UNKNOWN_BUCKETS, TableStore
+from ...cluster.api.client.sync_store import Store, _unpickled_store, _unpickled_table
+from ...cluster.api.client.table import AsyncTable
+from ...cluster.api.client.typed.codec import codec_of
+from ...cluster.api.client.watch_marks import NO_CLUSTER, WatchMark
+from ...cluster.api.connection.resolver import ResolvedTable, Resolver
+from ...cluster.model.keys import table_bytes
+from ...cluster.model.placement.topology import TablePolicy
 from ..runtime.blocking_calls import in_thread
 from ..runtime.ray_session import RayLocation
 from .connection import ClusterLocation

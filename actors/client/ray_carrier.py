@@ -12,14 +12,14 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any
 
-from ...cluster.carriers.base import CallError, Then, begin_task, decode_answer
+from ...cluster.base.node_names import in_tiers
+from ...cluster.base.support.counters import Counters
+from ...cluster.base.support.error_reasons import classes_of_ray
 from ...cluster.errors import ProtocolError
-from ...cluster.messages import Message, encode
-from ...cluster.node_names import in_tiers
-from ...cluster.placement.address import Address
-from ...cluster.placement.topology import Topology
-from ...cluster.support.counters import Counters
-from ...cluster.support.error_reasons import classes_of_ray
+from ...cluster.infra.carriers.base import CallError, Then, begin_task, decode_answer
+from ...cluster.model.messages import Message, encode
+from ...cluster.model.placement.address import Address
+from ...cluster.model.placement.topology import Topology
 from ..runtime.blocking_calls import in_thread, ray_future
 from ..runtime.ray_session import get_actor, is_ray_client
 

@@ -18,19 +18,19 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.dataset as ds
 
-from ...cluster.catalog.table_listing import table_size
-from ...cluster.client.sync_store import Store
-from ...cluster.client.table import access_to
-from ...cluster.datasets.cold_scan import ColdScan, selected_blocks
-from ...cluster.datasets.dataset import DatasetColumns
-from ...cluster.datasets.live_blocks import Fragment
-from ...cluster.datasets.repeatable_reads import RepeatableRead
-from ...cluster.datasets.table_data import LiveData, WholeTable
-from ...cluster.datasets.table_dataset import candidates, selection_of, uses_column
-from ...cluster.datasets.whole_table import Selection, TableScan
+from ...cluster.access.catalog.table_listing import table_size
+from ...cluster.access.datasets.cold_scan import ColdScan, selected_blocks
+from ...cluster.access.datasets.dataset import DatasetColumns
+from ...cluster.access.datasets.live_blocks import Fragment
+from ...cluster.access.datasets.repeatable_reads import RepeatableRead
+from ...cluster.access.datasets.table_data import LiveData, WholeTable
+from ...cluster.access.datasets.table_dataset import candidates, selection_of, uses_column
+from ...cluster.access.datasets.whole_table import Selection, TableScan
+from ...cluster.api.client.sync_store import Store
+from ...cluster.api.client.table import access_to
 from ...cluster.errors import ConfigError, InvalidRequest, Unavailable
-from ...cluster.scripting.effects import Script
-from ...cluster.scripting.view import View
+from ...cluster.infra.scripting.effects import Script
+from ...cluster.infra.scripting.view import View
 from .journal_actor import JournalActor
 
 StoreFactory = Callable[[], Store]

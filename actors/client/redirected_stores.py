@@ -10,11 +10,11 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Self
 
-from ...cluster.client.store_interface import TableStore, check_loop
-from ...cluster.client.sync_store import Store, Table, _connecting, _Connection
-from ...cluster.connection.cluster_store import ClusterStore
-from ...cluster.connection.following import Follower
-from ...cluster.connection.resolver import ResolvedStore, Resolver
+from ...cluster.api.client.store_interface import TableStore, check_loop
+from ...cluster.api.client.sync_store import Store, Table, _connecting, _Connection
+from ...cluster.api.connection.cluster_store import ClusterStore
+from ...cluster.api.connection.following import Follower
+from ...cluster.api.connection.resolver import ResolvedStore, Resolver
 from ...cluster.errors import InvalidRequest, Unavailable
 from ..runtime.store_choice import local_store_for
 from .connection import connect_application

@@ -20,11 +20,11 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Any
 
-from ...cluster.client.loop_thread import LoopThread
-from ...cluster.client.store_interface import TableStore
-from ...cluster.client.sync_store import Store
-from ...cluster.connection.local_connection import Greeting, LocalClient, greet
-from ...cluster.connection.local_stores import find_local_store
+from ...cluster.api.client.loop_thread import LoopThread
+from ...cluster.api.client.store_interface import TableStore
+from ...cluster.api.client.sync_store import Store
+from ...cluster.api.connection.local_connection import Greeting, LocalClient, greet
+from ...cluster.api.connection.local_stores import find_local_store
 from ...cluster.errors import InvalidRequest, Unavailable
 from ..runtime.ray_session import default_data_dir, is_connected
 

@@ -1,4 +1,4 @@
-"""Does the shares of a job as Ray tasks, each on the machine of one of its nodes (`cluster/scripting/shares.py`).
+"""Does the shares of a job as Ray tasks, each on the machine of one of its nodes (`cluster/infra/scripting/shares.py`).
 
 A machine has room for a few tasks of a job at a time, and the others wait here. They reserve no processors: the nodes
 may have taken them all, and Ray's autoscaler must not add a machine without data for them. A share that no task can do,
@@ -19,9 +19,9 @@ from typing import Any, TypeVar
 
 import ray
 
-from ...cluster.node_names import is_node, tier_of
-from ...cluster.scripting.shares import Connection, Runner, Share, TaskLost
-from ...cluster.support.error_reasons import root_cause
+from ...cluster.base.node_names import is_node, tier_of
+from ...cluster.base.support.error_reasons import root_cause
+from ...cluster.infra.scripting.shares import Connection, Runner, Share, TaskLost
 from ...cluster.version import __version__
 from ..runtime.blocking_calls import in_thread
 from ..runtime.environments import pin_options

@@ -1,4 +1,4 @@
-"""The Ray task that does one share of a job (`cluster/scripting/shares.py`), and what it tells the job.
+"""The Ray task that does one share of a job (`cluster/infra/scripting/shares.py`), and what it tells the job.
 
 The task is a generator, since Ray passes on what that yields at once, and makes it wait while the job is behind. The
 share itself runs on an event loop in another thread, which keeps its connections alive meanwhile.
@@ -17,13 +17,13 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, NamedTuple
 
-from ...cluster.carriers.reserved_places import use_reserved_places
-from ...cluster.connection.cluster_store import ClusterStore
+from ...cluster.api.connection.cluster_store import ClusterStore
+from ...cluster.base.support.error_reasons import root_cause
+from ...cluster.base.support.headway import watch_headway, without_headway_s
+from ...cluster.base.support.interruption import interruptible
 from ...cluster.errors import TimeTierError
-from ...cluster.scripting.shares import Connection, Site
-from ...cluster.support.error_reasons import root_cause
-from ...cluster.support.headway import watch_headway, without_headway_s
-from ...cluster.support.interruption import interruptible
+from ...cluster.infra.carriers.reserved_places import use_reserved_places
+from ...cluster.infra.scripting.shares import Connection, Site
 from ...cluster.version import __version__
 from ..runtime.process_facts import ray_threads_cpu_s
 

@@ -12,10 +12,10 @@ import pickle
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from ...cluster.client.bulk_writes import BulkWrite, OnRejected, checked_rejects
-from ...cluster.client.repeated_rows import ADVICE, Repeats, checked_repeats
-from ...cluster.client.sync_store import Table
-from ...cluster.client.table import AsyncTable
+from ...cluster.api.client.bulk_writes import BulkWrite, OnRejected, checked_rejects
+from ...cluster.api.client.repeated_rows import ADVICE, Repeats, checked_repeats
+from ...cluster.api.client.sync_store import Table
+from ...cluster.api.client.table import AsyncTable
 from ...cluster.errors import ConfigError, InvalidRequest, Rejected, TooLarge
 
 REJECTS_BYTES = 64 << 20  # of the rows that one task sets aside, which wait in memory until the job ends

@@ -6,15 +6,15 @@ import asyncio
 from contextlib import suppress
 from pathlib import Path
 
-from ...cluster.carriers.direct import DirectCarrier, host_id
-from ...cluster.client.store import AsyncStore
-from ...cluster.config.model import Config
-from ...cluster.config.tls import client_tls
+from ...cluster.api.client.store import AsyncStore
 from ...cluster.errors import Unavailable
-from ...cluster.identity.folder_identity import is_in_use
-from ...cluster.placement.topology import Topology
-from ...cluster.placement.topology_codec import decode_topology_file
-from ...cluster.scripting.view import settings_of
+from ...cluster.infra.carriers.direct import DirectCarrier, host_id
+from ...cluster.infra.carriers.tls import client_tls
+from ...cluster.infra.folders.folder_identity import is_in_use
+from ...cluster.infra.scripting.view import settings_of
+from ...cluster.model.config.model import Config
+from ...cluster.model.placement.topology import Topology
+from ...cluster.model.placement.topology_codec import decode_topology_file
 from ..router.stub import TOPOLOGY_FILE
 
 

@@ -12,8 +12,8 @@ from typing import Any
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from ...cluster.base.support.error_reasons import root_cause
 from ...cluster.errors import ConfigError, Unavailable
-from ...cluster.support.error_reasons import root_cause
 from ..runtime.environments import Environment
 from ..runtime.ray_nodes import live_machines
 

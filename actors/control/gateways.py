@@ -12,12 +12,12 @@ from typing import Any
 
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from ...cluster.config.model import Config
-from ...cluster.config.placement import NodePlace, selector
-from ...cluster.status.actors import SERVING, ActorStatus
-from ...cluster.status.gateways import GatewayStatus
-from ...cluster.status.router import RouterStatus
-from ...cluster.status.scaling import ActorChanges
+from ...cluster.base.status.actors import SERVING, ActorStatus
+from ...cluster.base.status.gateways import GatewayStatus
+from ...cluster.base.status.router import RouterStatus
+from ...cluster.base.status.scaling import ActorChanges
+from ...cluster.model.config.model import Config
+from ...cluster.model.config.placement import NodePlace, selector
 from ..lifecycle.actor_calls import (
     CALL_S,
     call_actor,

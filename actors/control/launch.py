@@ -14,15 +14,15 @@ from typing import Any
 
 import ray
 
-from ...cluster.config.connections import MOST_CONNECTIONS
-from ...cluster.config.model import Config
+from ...cluster.base.node_names import ROUTER
+from ...cluster.base.status.actors import SERVING_STATES
+from ...cluster.base.status.cluster import ClusterStatus
+from ...cluster.base.status.router import RouterGreeting
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
-from ...cluster.identity.folder_identity import Refused
-from ...cluster.node_names import ROUTER
-from ...cluster.router.expiry_guard import Confirm, refuse
-from ...cluster.status.actors import SERVING_STATES
-from ...cluster.status.cluster import ClusterStatus
-from ...cluster.status.router import RouterGreeting
+from ...cluster.infra.folders.folder_identity import Refused
+from ...cluster.model.config.connections import MOST_CONNECTIONS
+from ...cluster.model.config.model import Config
+from ...cluster.operations.router.expiry_guard import Confirm, refuse
 from ...cluster.version import check_version, describe_forced_upgrade
 from ..lifecycle.actor_calls import (
     CALL_S,

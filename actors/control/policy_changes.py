@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from ...cluster.config.changes import changed_keys
-from ...cluster.config.model import Config
-from ...cluster.router.expiry_guard import Confirm, SoonerExpiry, find_sooner_expiry, is_stricter
-from ...cluster.router.state.changes import successor
-from ...cluster.scripting.drive import drive
+from ...cluster.infra.scripting.drive import drive
+from ...cluster.model.config.changes import changed_keys
+from ...cluster.model.config.model import Config
+from ...cluster.operations.router.expiry_guard import Confirm, SoonerExpiry, find_sooner_expiry, is_stricter
+from ...cluster.operations.router.state.changes import successor
 from ..client.connection import connect_async
 from ..lifecycle.actor_calls import call_actor
 from ..runtime.ray_nodes import alive_machines

@@ -11,10 +11,10 @@ from typing import Any
 
 import ray
 
+from ...cluster.base.node_names import NodeName, in_tiers
+from ...cluster.base.status.nodes import NodeStatus
 from ...cluster.errors import InvalidRequest, Unavailable
-from ...cluster.node_names import NodeName, in_tiers
-from ...cluster.placement.topology import Topology
-from ...cluster.status.nodes import NodeStatus
+from ...cluster.model.placement.topology import Topology
 from ..lifecycle.actor_calls import call_actor, current_topology, find_actor, running_router, wait_until_gone
 from ..lifecycle.node_lifecycle import start_nodes
 from ..runtime.names import REFUSED, STARTING

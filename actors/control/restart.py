@@ -15,18 +15,18 @@ from typing import Any, cast
 
 import ray
 
-from ...cluster.config.changes import changed_keys, check_while_running, fingerprints
-from ...cluster.config.model import Config
-from ...cluster.config.placement import NodePlace
+from ...cluster.base.status.actors import SERVING_STATES, ActorStatus
+from ...cluster.base.status.gateways import GatewayStatus
+from ...cluster.base.status.nodes import NodeStatus
+from ...cluster.base.status.scaling import AutoscalerStatus
+from ...cluster.base.support.formatting import count
 from ...cluster.errors import ConfigError, InvalidRequest, TimeTierError, Unavailable
-from ...cluster.placement.topology import Topology
-from ...cluster.router.expiry_guard import Confirm, refuse
-from ...cluster.router.state.changes import successor
-from ...cluster.status.actors import SERVING_STATES, ActorStatus
-from ...cluster.status.gateways import GatewayStatus
-from ...cluster.status.nodes import NodeStatus
-from ...cluster.status.scaling import AutoscalerStatus
-from ...cluster.support.formatting import count
+from ...cluster.model.config.changes import changed_keys, check_while_running, fingerprints
+from ...cluster.model.config.model import Config
+from ...cluster.model.config.placement import NodePlace
+from ...cluster.model.placement.topology import Topology
+from ...cluster.operations.router.expiry_guard import Confirm, refuse
+from ...cluster.operations.router.state.changes import successor
 from ..lifecycle.actor_calls import STOP_S, call_actor, current_topology, find_actor, running_router
 from ..lifecycle.node_lifecycle import REPORT_EVERY_S, node_spec, start_node, stop_unpublished
 from ..lifecycle.node_machines import NodeMachines

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
-from ...cluster.node_names import NodeName, group_of, is_node, tier_of
-from ...cluster.placement.topology import Topology
-from ...cluster.status.actors import SERVING, SERVING_STATES, ActorStatus
-from ...cluster.status.nodes import NodeStatus, is_node_status
+from ...cluster.base.node_names import NodeName, group_of, is_node, tier_of
+from ...cluster.base.status.actors import SERVING, SERVING_STATES, ActorStatus
+from ...cluster.base.status.nodes import NodeStatus, is_node_status
+from ...cluster.model.placement.topology import Topology
 from ..monitoring.slow_nodes import why_slower
 from ..runtime.names import AWAY
 

@@ -11,10 +11,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
-from ...cluster.config.placement import NodePlace
-from ...cluster.node_names import NodeName, group_of, tier_of
-from ...cluster.placement.topology import Topology
-from ...cluster.status.nodes import NodeStatus
+from ...cluster.base.node_names import NodeName, group_of, tier_of
+from ...cluster.base.status.nodes import NodeStatus
+from ...cluster.model.config.placement import NodePlace
+from ...cluster.model.placement.topology import Topology
 from ..runtime.names import AWAY
 from .restart_rules import in_order, unfit_peers, why_cluster_needs, why_not_now, why_not_serving
 

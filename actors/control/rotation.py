@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
+from ...cluster.base.status.nodes import NodeStatus
 from ...cluster.errors import InvalidRequest, Unavailable
-from ...cluster.router.state.changes import ANNOUNCED, AT_REST, SWITCHED
-from ...cluster.status.nodes import NodeStatus
+from ...cluster.operations.router.state.changes import ANNOUNCED, AT_REST, SWITCHED
 from ..lifecycle.actor_calls import call_actor, current_topology, running_router
 from ..monitoring.status import node_statuses
 from .change_lock import change_lock

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from ...cluster.backup.redacted_uri import RedactedUri
-from ...cluster.cold_placement import name_of
-from ...cluster.config.changes import changed_keys, check_while_running, fingerprints, name_keys
-from ...cluster.config.model import Config, TableConfig
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
-from ...cluster.router.state.changes import successor
+from ...cluster.model.config.changes import changed_keys, check_while_running, fingerprints, name_keys
+from ...cluster.model.config.model import Config, TableConfig
+from ...cluster.model.placement.cold_placement import name_of
+from ...cluster.operations.backup.archive.redacted_uri import RedactedUri
+from ...cluster.operations.router.state.changes import successor
 from ..lifecycle.actor_calls import call_actor, cluster_python, current_topology, running_router
 from ..monitoring.status import actor_statuses, gateway_statuses
 from ..runtime.store_trial import try_object_store

@@ -21,10 +21,10 @@ from __future__ import annotations
 import secrets
 import time
 
-from ...cluster.config.model import Config
-from ...cluster.node_names import in_tiers
-from ...cluster.status.cluster import ClusterStatus
-from ...cluster.status.scaling import ActorChanges, BucketMoveStatus
+from ...cluster.base.node_names import in_tiers
+from ...cluster.base.status.cluster import ClusterStatus
+from ...cluster.base.status.scaling import ActorChanges, BucketMoveStatus
+from ...cluster.model.config.model import Config
 from ..lifecycle.actor_calls import STOP_S, call_actor, running_router
 from ..lifecycle.idle_exit import accepting_actor
 from ..lifecycle.node_lifecycle import DRAIN_S, Progress, admit, remove_surplus, set_cache_nodes, start_nodes

@@ -9,12 +9,12 @@ from __future__ import annotations
 import time
 from typing import Any, Final, Literal
 
-from ...cluster.cold_placement import ObjectPrefix
-from ...cluster.config.model import Config
+from ...cluster.base.node_names import in_tiers
+from ...cluster.base.status.scaling import BlockMoveStatus
 from ...cluster.errors import InvalidRequest
-from ...cluster.node_names import in_tiers
-from ...cluster.placement.topology import Topology
-from ...cluster.status.scaling import BlockMoveStatus
+from ...cluster.model.config.model import Config
+from ...cluster.model.placement.cold_placement import ObjectPrefix
+from ...cluster.model.placement.topology import Topology
 from ..lifecycle.actor_calls import call_actor, cluster_python, current_topology, running_router
 from ..lifecycle.idle_exit import accepting_actor
 from ..lifecycle.node_lifecycle import Progress, admit, remove_surplus, start_nodes

@@ -16,12 +16,12 @@ from typing import Any, TypedDict
 
 import ray
 
+from ...cluster.base.node_names import ROUTER
+from ...cluster.base.status.actors import SERVING, ActorProcess, ActorStatus
+from ...cluster.base.status.job_states import ENDED
+from ...cluster.base.status.router import RouterGreeting, RouterStatus
+from ...cluster.base.support.formatting import count
 from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
-from ...cluster.node_names import ROUTER
-from ...cluster.status.actors import SERVING, ActorProcess, ActorStatus
-from ...cluster.status.job_states import ENDED
-from ...cluster.status.router import RouterGreeting, RouterStatus
-from ...cluster.support.formatting import count
 from ...cluster.version import CLUSTER_VERSION, __version__
 from ..lifecycle.actor_calls import (
     CALL_S,

@@ -12,12 +12,12 @@ from typing import Any
 import ray
 from ray.util import list_named_actors
 
+from ...cluster.base.node_names import ROUTER
+from ...cluster.base.status.router import RouterGreeting
+from ...cluster.base.support.error_reasons import root_cause
 from ...cluster.errors import TimeTierError, Unavailable
-from ...cluster.node_names import ROUTER
-from ...cluster.placement.topology import Topology
-from ...cluster.placement.topology_codec import decode_topology
-from ...cluster.status.router import RouterGreeting
-from ...cluster.support.error_reasons import root_cause
+from ...cluster.model.placement.topology import Topology
+from ...cluster.model.placement.topology_codec import decode_topology
 from ...cluster.version import check_version
 from ..runtime.actor_classes import LASTING, remote_class
 from ..runtime.environments import pin_options

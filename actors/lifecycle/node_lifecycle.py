@@ -14,15 +14,15 @@ from typing import Any
 
 import ray
 
-from ...cluster.config.model import Config, ZonesConfig
-from ...cluster.config.placement import NodePlace
+from ...cluster.base.node_names import ROUTER, NodeName, in_tiers, is_node, tier_of
+from ...cluster.base.status.actors import SERVING_STATES
+from ...cluster.base.status.nodes import NodeStatus, StartOutcome
+from ...cluster.base.status.scaling import ActorChanges
+from ...cluster.base.support.error_reasons import root_cause
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
-from ...cluster.node_names import ROUTER, NodeName, in_tiers, is_node, tier_of
-from ...cluster.placement.topology import Topology
-from ...cluster.status.actors import SERVING_STATES
-from ...cluster.status.nodes import NodeStatus, StartOutcome
-from ...cluster.status.scaling import ActorChanges
-from ...cluster.support.error_reasons import root_cause
+from ...cluster.model.config.model import Config, ZonesConfig
+from ...cluster.model.config.placement import NodePlace
+from ...cluster.model.placement.topology import Topology
 from ...cluster.version import check_version
 from ..nodes.node_actor import NodeSpec
 from ..runtime.actor_classes import CONCURRENT_CALLS

@@ -10,12 +10,12 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from ...cluster.config.model import Config, ZonesConfig
-from ...cluster.config.placement import NodePlace, selector
+from ...cluster.base.node_names import NodeName, node_name
 from ...cluster.errors import ConfigError, Unavailable
-from ...cluster.node_names import NodeName, node_name
-from ...cluster.placement.topology import Topology
-from ...cluster.router.state.nodes import nodes_with_data
+from ...cluster.model.config.model import Config, ZonesConfig
+from ...cluster.model.config.placement import NodePlace, selector
+from ...cluster.model.placement.topology import Topology
+from ...cluster.operations.router.state.nodes import nodes_with_data
 from ..runtime.folder_search import FolderSearch
 from ..runtime.ray_nodes import ON_THE_HEAD, preferring
 from .actor_calls import current_topology, running_router

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ...cluster.node_names import tier_of
-from ...cluster.status.actors import ActorStatus
-from ...cluster.status.nodes import is_node_status
-from ...cluster.status.storage import STALLED
+from ...cluster.base.node_names import tier_of
+from ...cluster.base.status.actors import ActorStatus
+from ...cluster.base.status.nodes import is_node_status
+from ...cluster.base.status.storage import STALLED
 from .availability import Group, works
 
 FOR_SLOW_NODE = "Look at that machine and its disk. Calls return to the node by themselves when it keeps up again."

@@ -14,18 +14,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from ...cluster.node_names import group_of
-from ...cluster.placement.topology import Topology
-from ...cluster.status.actors import SERVING, SERVING_STATES, ActorStatus, NamedProcess
-from ...cluster.status.cluster import Alarm
-from ...cluster.status.cold import DiskStatus
-from ...cluster.status.consumers import LAG_ALARM_S, LOSS_ALARM_S
-from ...cluster.status.gateways import GatewayStatus
-from ...cluster.status.nodes import NodeStatus
-from ...cluster.status.router import RouterStatus
-from ...cluster.status.scaling import AutoscalerStatus
-from ...cluster.status.storage import STALLED
-from ...cluster.support.formatting import count, duration
+from ...cluster.base.node_names import group_of
+from ...cluster.base.status.actors import SERVING, SERVING_STATES, ActorStatus, NamedProcess
+from ...cluster.base.status.cluster import Alarm
+from ...cluster.base.status.cold import DiskStatus
+from ...cluster.base.status.consumers import LAG_ALARM_S, LOSS_ALARM_S
+from ...cluster.base.status.gateways import GatewayStatus
+from ...cluster.base.status.nodes import NodeStatus
+from ...cluster.base.status.router import RouterStatus
+from ...cluster.base.status.scaling import AutoscalerStatus
+from ...cluster.base.status.storage import STALLED
+from ...cluster.base.support.formatting import count, duration
+from ...cluster.model.placement.topology import Topology
 from ..runtime.environments import LOST_ENVIRONMENT_REMEDY
 from ..runtime.names import STARTING
 from .advice import actor_advice, cold_advice, storage_advice, store_advice

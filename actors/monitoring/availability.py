@@ -18,19 +18,19 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple, cast
 
-from ...cluster.config.defaults import SINK_FILE_MB
-from ...cluster.consumers.groups import roster_timeline
-from ...cluster.consumers.positions import position_timelines
-from ...cluster.http.gateway.tokens import tokens_timeline
-from ...cluster.node_names import group_of
-from ...cluster.placement.rebalancing import moving_buckets
-from ...cluster.placement.routing import Routing
-from ...cluster.placement.topology import Topology
-from ...cluster.status.actors import SERVING, SERVING_STATES, ActorStatus
-from ...cluster.status.cluster import Outage
-from ...cluster.status.nodes import NodeStatus
-from ...cluster.status.router import RouterStatus
-from ...cluster.support.majority import majority_of
+from ...cluster.access.consumers.groups import roster_timeline
+from ...cluster.access.consumers.positions import position_timelines
+from ...cluster.api.http.gateway.tokens import tokens_timeline
+from ...cluster.base.node_names import group_of
+from ...cluster.base.status.actors import SERVING, SERVING_STATES, ActorStatus
+from ...cluster.base.status.cluster import Outage
+from ...cluster.base.status.nodes import NodeStatus
+from ...cluster.base.status.router import RouterStatus
+from ...cluster.base.support.majority import majority_of
+from ...cluster.model.config.defaults import SINK_FILE_MB
+from ...cluster.model.placement.rebalancing import moving_buckets
+from ...cluster.model.placement.routing import Routing
+from ...cluster.model.placement.topology import Topology
 
 COLD_ROOM_BYTES = SINK_FILE_MB << 20  # default size of a file of the sink
 FAILURES = ("calls", "writes", "timelines", "cold reads", "slow cold reads", "connections")  # see `Outage`

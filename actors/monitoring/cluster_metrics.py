@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from ...cluster.admin.tiers import Survey, TableTiers
-from ...cluster.node_names import tier_of
-from ...cluster.status.actors import SERVING_STATES, ActorStatus
-from ...cluster.status.cluster import ClusterStatus
-from ...cluster.status.nodes import disk_latencies
-from ...cluster.status.scaling import BlockMoveStatus, BucketMoveStatus
-from ...cluster.status.storage import STALLED
-from ...cluster.support.disk_probes import why_hung
-from ...cluster.timelines.ages import AGES_S
+from ...cluster.base.node_names import tier_of
+from ...cluster.base.status.actors import SERVING_STATES, ActorStatus
+from ...cluster.base.status.cluster import ClusterStatus
+from ...cluster.base.status.nodes import disk_latencies
+from ...cluster.base.status.scaling import BlockMoveStatus, BucketMoveStatus
+from ...cluster.base.status.storage import STALLED
+from ...cluster.base.support.disk_probes import why_hung
+from ...cluster.model.timelines.ages import AGES_S
+from ...cluster.operations.admin.tiers import Survey, TableTiers
 from ..runtime.metrics import TaggedGauges
 from .alarms import count_by_kind
 from .availability import FAILURES

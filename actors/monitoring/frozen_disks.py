@@ -18,12 +18,12 @@ from typing import Any
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from ...cluster.support.formatting import duration
+from ...cluster.base.support.formatting import duration
 from .node_ends import actor_machines
 
 PROBE_S = 3.0
 
-# The accesses of `cluster/support/disk_probes.py`, without this package: Ray's environment may have an earlier release.
+# The accesses of `cluster/base/support/disk_probes.py`, without this package: Ray's environment may have an earlier release.
 _PROGRAM = """
 import errno, os, signal, socket, sys, time, zlib
 folder = sys.argv[1]

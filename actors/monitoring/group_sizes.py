@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from ...cluster.node_names import group_of
-from ...cluster.status.cluster import Note
-from ...cluster.status.nodes import NodeStatus
+from ...cluster.base.node_names import group_of
+from ...cluster.base.status.cluster import Note
+from ...cluster.base.status.nodes import NodeStatus
 
 MOST_GB, MOST_MILLIONS = 250, 30
 SIZE_SECTION = "docs/reference/limits.md#size-of-a-storage-group"

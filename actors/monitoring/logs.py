@@ -13,8 +13,8 @@ from typing import Any
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from ...cluster.logs.lines import Event
-from ...cluster.logs.reader import Found, Merger, Query, read_folder
+from ...cluster.operations.logs.lines import Event
+from ...cluster.operations.logs.reader import Found, Merger, Query, read_folder
 from ..runtime.environments import last_pinned_python, pin_options
 from ..runtime.ray_internals import uses_client
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from ...cluster.node_names import group_of, tier_of
-from ...cluster.status.actors import SERVING_STATES
-from ...cluster.status.cluster import MAY_END, ClusterStatus, Note
-from ...cluster.status.nodes import NodeStatus
+from ...cluster.base.node_names import group_of, tier_of
+from ...cluster.base.status.actors import SERVING_STATES
+from ...cluster.base.status.cluster import MAY_END, ClusterStatus, Note
+from ...cluster.base.status.nodes import NodeStatus
 from ..runtime.names import AWAY
 from ..runtime.ray_internals import autoscaled_addresses, has_monitor_turned_off, named_actors, uses_client
 from ..runtime.ray_nodes import Machine, live_machines

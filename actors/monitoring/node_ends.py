@@ -8,7 +8,7 @@ from typing import Any, TypeVar, cast
 
 import ray
 
-from ...cluster.status.actors import ProcessEnd, Restarts
+from ...cluster.base.status.actors import ProcessEnd, Restarts
 from ..runtime.ray_internals import ActorRecord, WorkerEnd, named_actors, worker_end
 from ..runtime.ray_session import is_ray_client
 from ..runtime.stranded_actors import restart_stranded

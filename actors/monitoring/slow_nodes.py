@@ -1,7 +1,7 @@
 """Which nodes work, but are slow: by their disks, their processors or their links. For alarms and for restarts.
 
 A node is slow if it is much slower than its peers, or if a disk of it is slow whatever theirs do. Callers go round the
-former by themselves (`cluster/scripting/health/slow_nodes.py`). An alarm takes more, and longer.
+former by themselves (`cluster/infra/scripting/health/slow_nodes.py`). An alarm takes more, and longer.
 """
 
 from __future__ import annotations
@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from ...cluster.node_names import tier_of
-from ...cluster.scripting.health.slow_nodes import FACTOR, STAYS_SLOW
-from ...cluster.status.actors import ActorStatus
-from ...cluster.status.nodes import DiskDelay, NodeStatus, disk_latencies, is_node_status
-from ...cluster.support.disk_probes import why_hung
-from ...cluster.support.formatting import duration
-from ...cluster.support.wait_times import NOTABLE_S
+from ...cluster.base.node_names import tier_of
+from ...cluster.base.status.actors import ActorStatus
+from ...cluster.base.status.nodes import DiskDelay, NodeStatus, disk_latencies, is_node_status
+from ...cluster.base.support.disk_probes import why_hung
+from ...cluster.base.support.formatting import duration
+from ...cluster.base.support.wait_times import NOTABLE_S
+from ...cluster.infra.scripting.health.slow_nodes import FACTOR, STAYS_SLOW
 from .advice import FOR_HUNG_DISK, FOR_SLOW_DISK, FOR_SLOW_NODE
 from .availability import Group, works
 

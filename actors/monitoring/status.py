@@ -14,24 +14,24 @@ from typing import Any, cast
 
 import ray
 
-from ...cluster.cold_placement import name_of
-from ...cluster.config.model import Config, ZonesConfig
-from ...cluster.config.placement import NodePlace
+from ...cluster.base.node_names import ROUTER, is_node, tier_of
+from ...cluster.base.status.actors import ActorStatus, NamedProcess, ProcessFacts
+from ...cluster.base.status.cluster import ClusterStatus, GroupStore
+from ...cluster.base.status.gateways import GatewayStatus
+from ...cluster.base.status.nodes import NodeStatus, is_node_status
+from ...cluster.base.status.router import RouterGreeting, RouterStatus
+from ...cluster.base.status.scaling import AutoscalerStatus, BlockMoveStatus, BucketMoveStatus
+from ...cluster.base.status.storage import STALLED
+from ...cluster.base.support.error_reasons import root_cause
 from ...cluster.errors import TimeTierError
-from ...cluster.node_names import ROUTER, is_node, tier_of
-from ...cluster.placement.cold_rebalancing import describe_cold
-from ...cluster.placement.rebalancing import describe, moving_buckets
-from ...cluster.placement.routing import Routing
-from ...cluster.placement.topology import Topology
-from ...cluster.placement.topology_codec import decode_topology
-from ...cluster.status.actors import ActorStatus, NamedProcess, ProcessFacts
-from ...cluster.status.cluster import ClusterStatus, GroupStore
-from ...cluster.status.gateways import GatewayStatus
-from ...cluster.status.nodes import NodeStatus, is_node_status
-from ...cluster.status.router import RouterGreeting, RouterStatus
-from ...cluster.status.scaling import AutoscalerStatus, BlockMoveStatus, BucketMoveStatus
-from ...cluster.status.storage import STALLED
-from ...cluster.support.error_reasons import root_cause
+from ...cluster.model.config.model import Config, ZonesConfig
+from ...cluster.model.config.placement import NodePlace
+from ...cluster.model.placement.cold_placement import name_of
+from ...cluster.model.placement.cold_rebalancing import describe_cold
+from ...cluster.model.placement.rebalancing import describe, moving_buckets
+from ...cluster.model.placement.routing import Routing
+from ...cluster.model.placement.topology import Topology
+from ...cluster.model.placement.topology_codec import decode_topology
 from ...cluster.version import check_version
 from ..lifecycle.actor_calls import call_actor, current_topology, find_actor, running_actors, running_router
 from ..runtime.names import AUTOSCALER, AWAY, BLOCK_MOVER, CHANGE_LOCK, DASHBOARD, MOVER, is_gateway, place_of_gateway

@@ -1,15 +1,15 @@
-"""The alarms about background tasks (`cluster/support/task_runner.py`), and about erasure that is late. *Pure*."""
+"""The alarms about background tasks (`cluster/base/support/task_runner.py`), and about erasure that is late. *Pure*."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from ...cluster.placement.topology import Topology
-from ...cluster.status.actors import NamedProcess
-from ...cluster.status.nodes import NodeStatus
-from ...cluster.status.router import RouterStatus
-from ...cluster.status.tasks import FAILING, HANGING, OVERDUE
-from ...cluster.support.formatting import duration
+from ...cluster.base.status.actors import NamedProcess
+from ...cluster.base.status.nodes import NodeStatus
+from ...cluster.base.status.router import RouterStatus
+from ...cluster.base.status.tasks import FAILING, HANGING, OVERDUE
+from ...cluster.base.support.formatting import duration
+from ...cluster.model.placement.topology import Topology
 from .availability import works
 
 _SETTLING_S = 300.0  # after an actor's start, the tasks that have waited for it need an attempt to notice

@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from ...cluster.status.actors import NamedProcess
-from ...cluster.status.cluster import UpgradeStatus, Versions
-from ...cluster.status.router import RouterStatus
+from ...cluster.base.status.actors import NamedProcess
+from ...cluster.base.status.cluster import UpgradeStatus, Versions
+from ...cluster.base.status.router import RouterStatus
 from ...cluster.version import UPGRADE_WITH_OUTAGE, __version__, needs_outage
 
 _UPGRADE, _UNDO, _FINISH = "timetier upgrade", "timetier upgrade --undo", "timetier upgrade --finish"

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from ...cluster.cache.service import CacheService
-from ...cluster.service import Service
-from ...cluster.service_options import cache_options
+from ...cluster.nodes.cache.service import CacheService
+from ...cluster.nodes.service import Service
+from ...cluster.nodes.service_options import cache_options
 from .node_actor import NodeActor
 
 

@@ -13,19 +13,19 @@ from contextlib import suppress
 from hashlib import blake2b
 from pathlib import Path
 
-from ...cluster.cold.damage_record import DAMAGE_FILE
-from ...cluster.cold.disk_markers import Damaged, read_marker
-from ...cluster.cold.file_system import SystemFiles
-from ...cluster.cold.object_service import ObjectColdService
-from ...cluster.cold.service import ColdService
+from ...cluster.base.support.own_folder import OwnFolder
 from ...cluster.errors import Unavailable
-from ...cluster.identity.folder_identity import has_identity
-from ...cluster.logs.writer import flush_log
-from ...cluster.object_stores.cloud import open_store
-from ...cluster.placement.topology import Topology
-from ...cluster.service import Service
-from ...cluster.service_options import cold_options
-from ...cluster.support.own_folder import OwnFolder
+from ...cluster.infra.folders.folder_identity import has_identity
+from ...cluster.infra.object_stores.cloud import open_store
+from ...cluster.model.placement.topology import Topology
+from ...cluster.nodes.cold.damage_record import DAMAGE_FILE
+from ...cluster.nodes.cold.disk_markers import Damaged, read_marker
+from ...cluster.nodes.cold.file_system import SystemFiles
+from ...cluster.nodes.cold.object_service import ObjectColdService
+from ...cluster.nodes.cold.service import ColdService
+from ...cluster.nodes.service import Service
+from ...cluster.nodes.service_options import cold_options
+from ...cluster.operations.logs.writer import flush_log
 from ..router.stub import TOPOLOGY_FILE, jittered_backoff
 from .node_actor import NodeActor, NodeSpec
 

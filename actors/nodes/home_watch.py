@@ -1,4 +1,4 @@
-"""Keeps a node on the machine with its data; `cluster/identity/homes.py` decides which that is.
+"""Keeps a node on the machine with its data; `cluster/infra/folders/homes.py` decides which that is.
 
 Ray can prefer a machine only until that machine's Ray ends. Then it restarts the actor on any machine with the labels
 of its place. There the node is `away`: it neither listens nor opens a folder. Once its home is back, it has itself
@@ -17,10 +17,10 @@ from typing import Any
 
 import ray
 
-from ...cluster.identity.folder_identity import IDENTITY_FILE
-from ...cluster.identity.homes import MARKS, Folders, Home
-from ...cluster.logs.writer import flush_log
-from ...cluster.node_names import ROUTER
+from ...cluster.base.node_names import ROUTER
+from ...cluster.infra.folders.folder_identity import IDENTITY_FILE
+from ...cluster.infra.folders.homes import MARKS, Folders, Home
+from ...cluster.operations.logs.writer import flush_log
 from ..runtime.actor_classes import CONCURRENT_CALLS, LASTING, remote_class
 from ..runtime.environments import pin_options, pinned_python
 from ..runtime.folder_search import FolderSearch, own_disk

@@ -3,7 +3,7 @@
 The actor starts its service, listens, registers its address with the Router, follows the topology, and exports metrics.
 Three rules:
 
-- The node runs on its own event loop (`cluster/support/event_loop.py`), in its own thread. Calls through Ray are
+- The node runs on its own event loop (`cluster/base/support/event_loop.py`), in its own thread. Calls through Ray are
   forwarded to that loop.
 - It needs the Router only for changes. The topology is saved beside the data, so a node that has served before can
   restart and serve without the Router.
@@ -30,22 +30,39 @@ from typing import Any, ClassVar, TypeVar, cast
 
 import msgspec
 
-from ...cluster.carriers.base import Reply, answer_frame
-from ...cluster.carriers.direct import DirectCarrier, DirectServer, host_id
-from ...cluster.carriers.reserved_places import OTHER_FILES
-from ...cluster.config.budget import budget_mb, queued_mb, sends_mb
-from ...cluster.config.changes import fingerprint
-from ...cluster.config.model import Config
-from ...cluster.config.placement import selector
-from ...cluster.config.tls import Certificates, certificate_ends_at
+from ...cluster.base.status.actors import SERVING, SERVING_STATES
+from ...cluster.base.status.nodes import NodeStatus, StartOutcome
+from ...cluster.base.status.storage import STALLED
+from ...cluster.base.support.counters import Counters
+from ...cluster.base.support.disk_probes import DiskProbes, why_hung
+from ...cluster.base.support.durable_file import write_durably
+from ...cluster.base.support.error_reasons import root_cause
+from ...cluster.base.support.event_loop import new_event_loop
+from ...cluster.base.support.garbage_collector import collect_rarely
+from ...cluster.base.support.latencies import Latencies
+from ...cluster.base.support.open_files import allowed_connections
+from ...cluster.base.support.own_folder import FolderLost, OwnFolder
+from ...cluster.base.support.process_usage import LoopLoad, loop_times, resident_mb
+from ...cluster.base.support.task_runner import TaskRunner
 from ...cluster.errors import TimeTierError, Unavailable
-from ...cluster.identity.folder_identity import FolderGone, FolderLocked, Identity, Refused, has_identity, open_identity
-from ...cluster.identity.sockets import remove_socket_folder, socket_path
-from ...cluster.logs.busiest import CALLS, Counts, Sampler
-from ...cluster.logs.node_events import StateLog, peers_of, watch_peer
-from ...cluster.logs.slow_calls import SlowCalls
-from ...cluster.logs.writer import flush_log
-from ...cluster.messages import (
+from ...cluster.infra.carriers.base import Reply, answer_frame
+from ...cluster.infra.carriers.direct import DirectCarrier, DirectServer, host_id
+from ...cluster.infra.carriers.reserved_places import OTHER_FILES
+from ...cluster.infra.carriers.tls import Certificates, certificate_ends_at
+from ...cluster.infra.folders.folder_identity import (
+    FolderGone,
+    FolderLocked,
+    Identity,
+    Refused,
+    has_identity,
+    open_identity,
+)
+from ...cluster.infra.folders.sockets import remove_socket_folder, socket_path
+from ...cluster.model.config.budget import budget_mb, queued_mb, sends_mb
+from ...cluster.model.config.changes import fingerprint
+from ...cluster.model.config.model import Config
+from ...cluster.model.config.placement import selector
+from ...cluster.model.messages import (
     Message,
     Ping,
     Pong,
@@ -58,24 +75,14 @@ from ...cluster.messages import (
     StatusRequest,
     Write,
 )
-from ...cluster.placement.address import Address
-from ...cluster.placement.topology import Topology
-from ...cluster.placement.topology_codec import decode_topology, decode_topology_file, encode_topology_file
-from ...cluster.service import Service, answer_ping
-from ...cluster.status.actors import SERVING, SERVING_STATES
-from ...cluster.status.nodes import NodeStatus, StartOutcome
-from ...cluster.status.storage import STALLED
-from ...cluster.support.counters import Counters
-from ...cluster.support.disk_probes import DiskProbes, why_hung
-from ...cluster.support.durable_file import write_durably
-from ...cluster.support.error_reasons import root_cause
-from ...cluster.support.event_loop import new_event_loop
-from ...cluster.support.garbage_collector import collect_rarely
-from ...cluster.support.latencies import Latencies
-from ...cluster.support.open_files import allowed_connections
-from ...cluster.support.own_folder import FolderLost, OwnFolder
-from ...cluster.support.process_usage import LoopLoad, loop_times, resident_mb
-from ...cluster.support.task_runner import TaskRunner
+from ...cluster.model.placement.address import Address
+from ...cluster.model.placement.topology import Topology
+from ...cluster.model.placement.topology_codec import decode_topology, decode_topology_file, encode_topology_file
+from ...cluster.nodes.service import Service, answer_ping
+from ...cluster.operations.logs.busiest import CALLS, Counts, Sampler
+from ...cluster.operations.logs.node_events import StateLog, peers_of, watch_peer
+from ...cluster.operations.logs.slow_calls import SlowCalls
+from ...cluster.operations.logs.writer import flush_log
 from ...cluster.version import OLDEST_CLUSTER_VERSION, release_facts, why_too_old
 from ..router.stub import TOPOLOGY_FILE, RouterStub, jittered_backoff
 from ..runtime.actor_classes import plain_class

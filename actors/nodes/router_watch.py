@@ -8,9 +8,9 @@ from __future__ import annotations
 import logging
 import math
 
+from ...cluster.base.support.backoff import Backoff
+from ...cluster.base.support.task_runner import TaskRunner
 from ...cluster.errors import TimeTierError, Unavailable
-from ...cluster.support.backoff import Backoff
-from ...cluster.support.task_runner import TaskRunner
 from ..router.stub import RouterStub
 from ..runtime.blocking_calls import in_thread
 from ..runtime.stranded_actors import restart_stranded_from_head

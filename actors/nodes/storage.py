@@ -6,11 +6,11 @@ import contextlib
 import shutil
 from pathlib import Path
 
-from ...cluster.carriers.reserved_places import OTHER_FILES
-from ...cluster.service import Service
-from ...cluster.storage.data_folder import remove_engines
-from ...cluster.storage.service import StorageService
-from ...cluster.storage.version_memory import open_version_memory
+from ...cluster.infra.carriers.reserved_places import OTHER_FILES
+from ...cluster.nodes.service import Service
+from ...cluster.nodes.storage.data_folder import remove_engines
+from ...cluster.nodes.storage.service import StorageService
+from ...cluster.nodes.storage.version_memory import open_version_memory
 from .node_actor import NodeActor
 from .router_watch import watch_router
 

@@ -22,19 +22,19 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 import ray
 
-from ...cluster.cold_placement import ObjectPrefix
-from ...cluster.config.model import Config
-from ...cluster.config.placement import NodePlace
+from ...cluster.base.node_names import ROUTER
+from ...cluster.base.status.backups import BackupUpdate
+from ...cluster.base.status.router import RouterGreeting, RouterStatus
+from ...cluster.base.status.sink_runs import RunState, SinkRun, StartedRun
+from ...cluster.base.support.disk_probes import DiskProbes
 from ...cluster.errors import OutcomeUnknown, TimeTierError, Unavailable
-from ...cluster.logs.writer import flush_log
-from ...cluster.node_names import ROUTER
-from ...cluster.placement.rebalancing import Rebalancing
-from ...cluster.router.base import BaseRouter
-from ...cluster.router.state.router_state import RouterState
-from ...cluster.status.backups import BackupUpdate
-from ...cluster.status.router import RouterGreeting, RouterStatus
-from ...cluster.status.sink_runs import RunState, SinkRun, StartedRun
-from ...cluster.support.disk_probes import DiskProbes
+from ...cluster.model.config.model import Config
+from ...cluster.model.config.placement import NodePlace
+from ...cluster.model.placement.cold_placement import ObjectPrefix
+from ...cluster.model.placement.rebalancing import Rebalancing
+from ...cluster.operations.logs.writer import flush_log
+from ...cluster.operations.router.base import BaseRouter
+from ...cluster.operations.router.state.router_state import RouterState
 from ...cluster.version import release_facts
 from ..runtime.actor_log import start_actor_log
 from ..runtime.environments import LOST_ENVIRONMENT_REMEDY, lost_environment, pinned_python

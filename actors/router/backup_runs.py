@@ -18,15 +18,15 @@ from collections.abc import Callable
 
 import msgspec
 
-from ...cluster.backup.redacted_uri import RedactedUri
-from ...cluster.config.schedule import LATE_S, Schedule
-from ...cluster.router.scheduler import JOB, POLL_S, JobHandle, JobScheduler, RunOutcome, RunPoll
-from ...cluster.router.state.router_state import RouterState
-from ...cluster.status.backups import EMPTY, KEPT_BACKUPS, BackupStatus, BackupUpdate
-from ...cluster.status.job_states import ENDED, FAILED, INTERRUPTED, RUNNING, SUCCEEDED
-from ...cluster.support import formatting
-from ...cluster.support.counters import Counters
-from ...cluster.support.durable_file import write_durably
+from ...cluster.base.status.backups import EMPTY, KEPT_BACKUPS, BackupStatus, BackupUpdate
+from ...cluster.base.status.job_states import ENDED, FAILED, INTERRUPTED, RUNNING, SUCCEEDED
+from ...cluster.base.support import formatting
+from ...cluster.base.support.counters import Counters
+from ...cluster.base.support.durable_file import write_durably
+from ...cluster.model.config.schedule import LATE_S, Schedule
+from ...cluster.operations.backup.archive.redacted_uri import RedactedUri
+from ...cluster.operations.router.scheduler import JOB, POLL_S, JobHandle, JobScheduler, RunOutcome, RunPoll
+from ...cluster.operations.router.state.router_state import RouterState
 from .sink_jobs import find_job, start_program
 
 SILENT_S = 300.0  # a backup counts as ended after this long without a report, if Ray can't give its state

@@ -20,18 +20,18 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from pathlib import Path
 from typing import Any, TypeVar
 
-from ...cluster.config.model import Config, ZonesConfig
-from ...cluster.config.placement import NodePlace, selector
+from ...cluster.base.node_names import node_name
+from ...cluster.base.status.router import CopiesStatus
+from ...cluster.base.support.backoff import Backoff
+from ...cluster.base.support.majority import majority_of
+from ...cluster.base.support.task_runner import TaskRunner
 from ...cluster.errors import OutcomeUnknown, TimeTierError, Unavailable
-from ...cluster.identity.folder_identity import Refused
-from ...cluster.node_names import node_name
-from ...cluster.router.state.file import Damaged, cluster_of
-from ...cluster.router.state.nodes import nodes_with_data
-from ...cluster.router.state.router_state import RouterState
-from ...cluster.status.router import CopiesStatus
-from ...cluster.support.backoff import Backoff
-from ...cluster.support.majority import majority_of
-from ...cluster.support.task_runner import TaskRunner
+from ...cluster.infra.folders.folder_identity import Refused
+from ...cluster.model.config.model import Config, ZonesConfig
+from ...cluster.model.config.placement import NodePlace, selector
+from ...cluster.operations.router.state.file import Damaged, cluster_of
+from ...cluster.operations.router.state.nodes import nodes_with_data
+from ...cluster.operations.router.state.router_state import RouterState
 from ..runtime.blocking_calls import in_thread
 from ..runtime.store_trial import try_object_store
 from .copy_files import Found, is_marked

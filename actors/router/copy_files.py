@@ -15,12 +15,12 @@ from typing import NamedTuple
 
 import msgspec
 
+from ...cluster.base.support.durable_file import entries_of, private_opener, write_durably
+from ...cluster.base.support.own_folder import FolderLost, OwnFolder
 from ...cluster.errors import Unavailable
-from ...cluster.identity.folder_identity import IDENTITY_FILE, Refused, is_in_use, nodes_with_data
-from ...cluster.identity.homes import MARKS, Folders
-from ...cluster.placement.topology_codec import decode_topology_file
-from ...cluster.support.durable_file import entries_of, private_opener, write_durably
-from ...cluster.support.own_folder import FolderLost, OwnFolder
+from ...cluster.infra.folders.folder_identity import IDENTITY_FILE, Refused, is_in_use, nodes_with_data
+from ...cluster.infra.folders.homes import MARKS, Folders
+from ...cluster.model.placement.topology_codec import decode_topology_file
 from ..runtime.folder_search import own_disk
 from ..runtime.ray_nodes import ray_session
 from .register import Copy, Kept, Request, handle

@@ -9,15 +9,15 @@ import contextlib
 import time
 from collections.abc import Callable
 
-from ...cluster.carriers.base import Carrier
-from ...cluster.consumers.erasure_copies import copy_records
-from ...cluster.consumers.lag import Bookmarks, measure_groups
+from ...cluster.access.consumers.erasure_copies import copy_records
+from ...cluster.access.consumers.lag import Bookmarks, measure_groups
+from ...cluster.base.status.consumers import LAG_ALARM_S, GroupLag
+from ...cluster.base.support.backoff import Backoff
+from ...cluster.base.support.task_runner import TaskRunner
 from ...cluster.errors import OutcomeUnknown, TimeTierError, Unavailable
-from ...cluster.scripting.drive import drive
-from ...cluster.scripting.view import View
-from ...cluster.status.consumers import LAG_ALARM_S, GroupLag
-from ...cluster.support.backoff import Backoff
-from ...cluster.support.task_runner import TaskRunner
+from ...cluster.infra.carriers.base import Carrier
+from ...cluster.infra.scripting.drive import drive
+from ...cluster.infra.scripting.view import View
 
 MEASURE_S = 30.0
 _REST = 20  # times as long as a measurement has taken, if that is more

@@ -14,7 +14,7 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ...cluster.errors import TimeTierError, Unavailable
-from ...cluster.identity.homes import Folders
+from ...cluster.infra.folders.homes import Folders
 from ..runtime.actor_classes import remote_class
 from ..runtime.folder_search import FolderSearch, Labels, is_blank
 from .copy_files import CopyFiles, Found
@@ -44,7 +44,7 @@ class Machines:
         return {node["NodeID"]: node["Labels"] for node in list_nodes() if node["Alive"]}
 
     def survey(self, nodes: Mapping[str, Labels], cluster_id: str) -> tuple[dict[str, str], dict[str, list[str]]]:
-        """Find the homes of nodes whose labels fit several machines, and mark the others; see `identity/homes.py`.
+        """Find the homes of nodes whose labels fit several machines, and mark the others; see `folders/homes.py`.
 
         Return the home of each node ("" if it is away), and by machine the nodes with an outdated folder there.
         """

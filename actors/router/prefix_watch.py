@@ -1,4 +1,4 @@
-"""Raises an alarm if the cluster does not own its prefixes in object stores; see `cluster/sink/ownership.py`.
+"""Raises an alarm if the cluster does not own its prefixes in object stores; see `cluster/operations/sink/ownership.py`.
 
 Safety does not depend on this check, because each run of the sink makes its own.
 
@@ -13,15 +13,15 @@ import contextlib
 import logging
 from collections.abc import Callable
 
-from ...cluster.carriers.base import Carrier
-from ...cluster.node_names import group_of, is_node
-from ...cluster.placement.topology import Topology
-from ...cluster.scripting.drive import drive
-from ...cluster.scripting.view import View
-from ...cluster.sink.ownership import NotOwner, check_prefix, follow_folders
-from ...cluster.sink.settings import SinkSettings
-from ...cluster.support.backoff import Backoff
-from ...cluster.support.task_runner import TaskRunner
+from ...cluster.base.node_names import group_of, is_node
+from ...cluster.base.support.backoff import Backoff
+from ...cluster.base.support.task_runner import TaskRunner
+from ...cluster.infra.carriers.base import Carrier
+from ...cluster.infra.scripting.drive import drive
+from ...cluster.infra.scripting.view import View
+from ...cluster.model.placement.topology import Topology
+from ...cluster.operations.sink.ownership import NotOwner, check_prefix, follow_folders
+from ...cluster.operations.sink.settings import SinkSettings
 
 CHECK_S = 60.0  # two GETs each time
 FOLLOW_S = 1.0  # while a node of storage group 0 is silent
@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 class PrefixWatch:
     """Checks who owns the cluster's prefixes. `connect`: as `StorageAccess.connect`.
 
-    `has_backups`: whether backups are configured, which depend on the stamps, too (`cluster/backup/writer.py`).
+    `has_backups`: whether backups are configured, which depend on the stamps, too (`cluster/operations/backup/archive/writer.py`).
     """
 
     def __init__(

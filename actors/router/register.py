@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from ...cluster.support.majority import is_majority
+from ...cluster.base.support.majority import is_majority
 
 Ballot = tuple[int, int]
 """A number, and the random id of the Router that uses it."""

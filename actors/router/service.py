@@ -17,19 +17,19 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
-from ...cluster.carriers.reserved_places import OTHER_FILES
+from ...cluster.base.node_names import ROUTER
+from ...cluster.base.status.router import RouterStatus
+from ...cluster.base.support.backoff import Backoff
+from ...cluster.base.support.counters import Counters
+from ...cluster.base.support.open_files import allowed_connections
+from ...cluster.base.support.task_runner import TaskRunner
 from ...cluster.errors import InvalidRequest
-from ...cluster.node_names import ROUTER
-from ...cluster.placement.address import Address
-from ...cluster.placement.rebalancing import Rebalancing
-from ...cluster.router.long_polls import LongPolls
-from ...cluster.router.sink_runs import SinkRuns
-from ...cluster.router.state.router_state import RouterState
-from ...cluster.status.router import RouterStatus
-from ...cluster.support.backoff import Backoff
-from ...cluster.support.counters import Counters
-from ...cluster.support.open_files import allowed_connections
-from ...cluster.support.task_runner import TaskRunner
+from ...cluster.infra.carriers.reserved_places import OTHER_FILES
+from ...cluster.model.placement.address import Address
+from ...cluster.model.placement.rebalancing import Rebalancing
+from ...cluster.operations.router.long_polls import LongPolls
+from ...cluster.operations.router.sink_runs import SinkRuns
+from ...cluster.operations.router.state.router_state import RouterState
 from ..runtime.environments import Environment, EnvironmentRecord, note_environment
 from ..runtime.metrics import CountersExporter, export_metrics
 from .backup_runs import BackupRuns

@@ -6,7 +6,7 @@ import contextlib
 import json
 import re
 
-from ...cluster.support.error_reasons import root_cause
+from ...cluster.base.support.error_reasons import root_cause
 
 _OWN = re.compile(r"timetier sink: ([^{]*)")  # the error with which `jobs/sink.py` ends
 _EXCEPTION = re.compile(r"(?!ray\.)[\w.]*(Error|Exception)(: [^{]*)?")  # the last line of a traceback

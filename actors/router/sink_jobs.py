@@ -15,11 +15,11 @@ import socket
 import subprocess
 import time
 
+from ...cluster.base.status.job_states import FAILED, INTERRUPTED, PENDING, RUNNING, SUCCEEDED
+from ...cluster.base.support.error_reasons import root_cause
 from ...cluster.errors import Unavailable
-from ...cluster.router.scheduler import JOB, TASK, JobHandle
-from ...cluster.router.sink_options import SinkOptions as SinkOptions
-from ...cluster.status.job_states import FAILED, INTERRUPTED, PENDING, RUNNING, SUCCEEDED
-from ...cluster.support.error_reasons import root_cause
+from ...cluster.operations.router.scheduler import JOB, TASK, JobHandle
+from ...cluster.operations.router.sink_options import SinkOptions as SinkOptions
 from ..runtime.ray_internals import dashboard_address, job_client, running_jobs
 from .sink_failures import job_server_problem, lacks_agent, with_reason
 

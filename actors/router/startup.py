@@ -16,14 +16,14 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ...cluster.config.model import Config
-from ...cluster.config.placement import NodePlace
+from ...cluster.base.node_names import ROUTER
+from ...cluster.base.support.error_reasons import root_cause
+from ...cluster.base.support.task_runner import TaskRunner
 from ...cluster.errors import TimeTierError, Unavailable
-from ...cluster.identity.folder_identity import Refused
-from ...cluster.node_names import ROUTER
-from ...cluster.router.state.router_state import RouterState
-from ...cluster.support.error_reasons import root_cause
-from ...cluster.support.task_runner import TaskRunner
+from ...cluster.infra.folders.folder_identity import Refused
+from ...cluster.model.config.model import Config
+from ...cluster.model.config.placement import NodePlace
+from ...cluster.operations.router.state.router_state import RouterState
 from ...cluster.version import describe_forced_upgrade
 from ..runtime.ray_nodes import ray_session
 from .service import RouterService

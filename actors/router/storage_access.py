@@ -14,23 +14,23 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from random import Random
 
-from ...cluster.carriers.base import Carrier
-from ...cluster.carriers.direct import DirectCarrier, host_id
-from ...cluster.catalog.table_listing import written_tables
-from ...cluster.catalog.unit_change import change_units
-from ...cluster.config.tls import client_tls
-from ...cluster.connection.chunk_startup import convert_at_start
-from ...cluster.placement.rebalancing import Rebalancing
-from ...cluster.placement.topology import Topology
-from ...cluster.placement.topology_codec import decode_topology
-from ...cluster.router.erasure_keeper import ErasureKeeper
-from ...cluster.router.state.router_state import RouterState
-from ...cluster.scaling.mover import Mover, finish_steps
-from ...cluster.scripting.drive import drive
-from ...cluster.scripting.view import View, settings_of
-from ...cluster.sink.overdue import overdue_tables
-from ...cluster.transport.probes import Prober
-from ...cluster.transport.topology_poller import TopologyPoller
+from ...cluster.access.catalog.table_listing import written_tables
+from ...cluster.access.catalog.unit_change import change_units
+from ...cluster.access.requests.probes import Prober
+from ...cluster.access.requests.topology_poller import TopologyPoller
+from ...cluster.infra.carriers.base import Carrier
+from ...cluster.infra.carriers.direct import DirectCarrier, host_id
+from ...cluster.infra.carriers.tls import client_tls
+from ...cluster.infra.scripting.drive import drive
+from ...cluster.infra.scripting.view import View, settings_of
+from ...cluster.model.placement.rebalancing import Rebalancing
+from ...cluster.model.placement.topology import Topology
+from ...cluster.model.placement.topology_codec import decode_topology
+from ...cluster.operations.router.erasure_keeper import ErasureKeeper
+from ...cluster.operations.router.state.router_state import RouterState
+from ...cluster.operations.scaling.mover import Mover, finish_steps
+from ...cluster.operations.sink.chunks.startup import convert_at_start
+from ...cluster.operations.sink.overdue import overdue_tables
 from .lag_watch import LagWatch
 from .prefix_watch import PrefixWatch
 

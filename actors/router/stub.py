@@ -10,14 +10,14 @@ import random
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from ...cluster.base.node_names import ROUTER
+from ...cluster.base.support import formatting
+from ...cluster.base.support.backoff import Backoff
+from ...cluster.base.support.error_reasons import classes_of_ray, root_cause
+from ...cluster.base.support.task_runner import TaskRunner
 from ...cluster.errors import TimeTierError, Unavailable
-from ...cluster.node_names import ROUTER
-from ...cluster.placement.topology import Topology
-from ...cluster.placement.topology_codec import decode_topology
-from ...cluster.support import formatting
-from ...cluster.support.backoff import Backoff
-from ...cluster.support.error_reasons import classes_of_ray, root_cause
-from ...cluster.support.task_runner import TaskRunner
+from ...cluster.model.placement.topology import Topology
+from ...cluster.model.placement.topology_codec import decode_topology
 from ..runtime.blocking_calls import in_thread, ray_future
 from ..runtime.ray_session import get_actor, is_ray_client
 

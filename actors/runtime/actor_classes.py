@@ -15,8 +15,8 @@ from typing import Any
 
 import ray
 
-from ...cluster.status.actors import ActorProcess
-from ...cluster.support.task_runner import TaskRunner
+from ...cluster.base.status.actors import ActorProcess
+from ...cluster.base.support.task_runner import TaskRunner
 from .process_facts import process_facts
 
 CONCURRENT_CALLS = 10_000  # each long poll of the Router, and each call of a `ray://` client to a node, takes a slot

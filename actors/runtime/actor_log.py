@@ -10,9 +10,9 @@ from pathlib import Path
 
 import ray
 
-from ...cluster.carriers.reserved_places import use_reserved_places
-from ...cluster.logs.lines import FOLDER, files_of
-from ...cluster.logs.writer import hide, start_log
+from ...cluster.infra.carriers.reserved_places import use_reserved_places
+from ...cluster.operations.logs.lines import FOLDER, files_of
+from ...cluster.operations.logs.writer import hide, start_log
 from ...cluster.version import __version__
 
 

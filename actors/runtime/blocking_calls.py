@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from ...cluster.support.client_threads import ClientThread
+from ...cluster.base.support.client_threads import ClientThread
 
 T = TypeVar("T")
 _Settle = Callable[[Any, BaseException | None], None]

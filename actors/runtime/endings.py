@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from ...cluster.support.durable_file import private_opener, write_durably
+from ...cluster.base.support.durable_file import private_opener, write_durably
 
 DOWN, SIGNAL, CRASH, REBOOT = "down", "signal", "crash", "reboot"
 VITAL_PARTS = {"gcs_server": "control store", "raylet": "raylet"}

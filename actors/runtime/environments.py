@@ -18,8 +18,8 @@ from typing import Any
 
 import msgspec
 
-from ...cluster.support.durable_file import write_durably
-from ...cluster.support.own_folder import OwnFolder
+from ...cluster.base.support.durable_file import write_durably
+from ...cluster.base.support.own_folder import OwnFolder
 from ...cluster.version import __version__
 
 _PINNED = "TIMETIER_PINNED_PYTHON"

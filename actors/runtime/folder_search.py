@@ -1,4 +1,4 @@
-"""Looks into the data folders of Ray's machines, for the decisions of `cluster/identity/homes.py`. All calls block."""
+"""Looks into the data folders of Ray's machines, for the decisions of `cluster/infra/folders/homes.py`. All calls block."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from typing import Any
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from ...cluster.identity.folder_identity import IDENTITY_FILE
-from ...cluster.identity.homes import MARKS, Disk, Folders, Home, Traces
-from ...cluster.support.error_reasons import root_cause
-from ...cluster.support.system_entries import SYSTEM_ENTRIES
+from ...cluster.base.support.error_reasons import root_cause
+from ...cluster.base.support.system_entries import SYSTEM_ENTRIES
+from ...cluster.infra.folders.folder_identity import IDENTITY_FILE
+from ...cluster.infra.folders.homes import MARKS, Disk, Folders, Home, Traces
 from .environments import pinned_python
 from .ray_nodes import Machine, live_machines, own_machine
 

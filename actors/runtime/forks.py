@@ -12,7 +12,7 @@ import os
 import sys
 from typing import Any
 
-from ...cluster.support.per_process import this_process
+from ...cluster.base.support.per_process import this_process
 
 _joined_in: int | None = None  # the process that has joined Ray. Some of Ray's threads remain even after it has left
 

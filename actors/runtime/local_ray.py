@@ -32,10 +32,10 @@ from pathlib import Path
 
 import msgspec
 
+from ...cluster.base.support.durable_file import make_folder_durably, private_opener, write_durably
+from ...cluster.base.support.helper_process import with_own_isolation
+from ...cluster.base.support.own_folder import is_locked
 from ...cluster.errors import ConfigError, Unavailable
-from ...cluster.support.durable_file import make_folder_durably, private_opener, write_durably
-from ...cluster.support.helper_process import with_own_isolation
-from ...cluster.support.own_folder import is_locked
 from .endings import CRASH, REBOOT, VITAL_PARTS, Ending, crash_reason, keep_logs, read_ending, write_ending
 from .ports import free_ports, require_client_port
 from .processes import children_named, is_of_earlier_boot, process_family, send_signal, start_time, wait_for_exit

@@ -13,10 +13,10 @@ from typing import Protocol
 
 from ray.util import metrics
 
-from ...cluster.support.backoff import Backoff
-from ...cluster.support.counters import Counters
-from ...cluster.support.latencies import BINS_PER_DOUBLING, Latencies
-from ...cluster.support.task_runner import TaskRunner
+from ...cluster.base.support.backoff import Backoff
+from ...cluster.base.support.counters import Counters
+from ...cluster.base.support.latencies import BINS_PER_DOUBLING, Latencies
+from ...cluster.base.support.task_runner import TaskRunner
 from .metric_texts import describe
 
 PERIOD_S = 5.0  # Ray forwards values every ten seconds, but only those that were set since the last time

@@ -1,6 +1,6 @@
 """The names of a cluster's actors in its Ray namespace, and the states that they report.
 
-Nodes are named `TIER-GROUP-NUMBER`, such as `storage-0-2` (see `cluster/node_names.py`); gateways `gateway-NUMBER`,
+Nodes are named `TIER-GROUP-NUMBER`, such as `storage-0-2` (see `cluster/base/node_names.py`); gateways `gateway-NUMBER`,
 or with zones `gateway-ZONE-NUMBER`.
 """
 
@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import re
 
-from ...cluster.node_names import ROUTER
-from ...cluster.status.actors import SERVING_STATES
+from ...cluster.base.node_names import ROUTER
+from ...cluster.base.status.actors import SERVING_STATES
 
 MOVER = "mover"  # exists only while buckets move between storage groups
 BLOCK_MOVER = "block-mover"  # exists only while blocks move between cold groups

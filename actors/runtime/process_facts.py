@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar, cast
 
-from ...cluster.status.actors import ProcessFacts
+from ...cluster.base.status.actors import ProcessFacts
 from ...cluster.version import release_facts
 from .environments import lost_environment
 from .ray_nodes import own_actor_id, own_machine

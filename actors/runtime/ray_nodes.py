@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from ...cluster.config.placement import NodePlace, how_to_start, machines_of, selector
+from ...cluster.model.config.placement import NodePlace, how_to_start, machines_of, selector
 from .ray_internals import HEAD_RESOURCE, uses_client
 
 if TYPE_CHECKING:
-    from ...cluster.config.model import NetworkConfig, ZonesConfig
+    from ...cluster.model.config.model import NetworkConfig, ZonesConfig
 
 ON_THE_HEAD: dict[str, float] = {HEAD_RESOURCE: 0.001}
 """Resource that only Ray's head node has: an actor that requires it is started and restarted only there."""

@@ -17,9 +17,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from ...cluster.base.support.helper_process import find_python
+from ...cluster.base.support.per_process import PerProcess
 from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
-from ...cluster.support.helper_process import find_python
-from ...cluster.support.per_process import PerProcess
 from . import ray_internals
 from .forks import inherits_ray, note_ray
 from .late_import import after_import_of_ray

@@ -17,9 +17,9 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
-from ...cluster.support import formatting
-from ...cluster.support.helper_frames import frame, read_frame, read_frame_blocking
-from ...cluster.support.helper_process import NO_SIGPIPE, HelperProcess
+from ...cluster.base.support import formatting
+from ...cluster.base.support.helper_frames import frame, read_frame, read_frame_blocking
+from ...cluster.base.support.helper_process import NO_SIGPIPE, HelperProcess
 
 JOIN_S = 120.0  # how long Ray may take to admit a process
 

@@ -13,10 +13,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from ...cluster.base.support.error_reasons import root_cause
+from ...cluster.base.support.helper_frames import frame, read_frame
+from ...cluster.base.support.helper_process import serve_channels
 from ...cluster.errors import TimeTierError
-from ...cluster.support.error_reasons import root_cause
-from ...cluster.support.helper_frames import frame, read_frame
-from ...cluster.support.helper_process import serve_channels
 from .blocking_calls import in_thread, ray_future
 from .ray_session import address_of_ray, connect_ray, has_lost_ray, is_ray_client, own_actor
 

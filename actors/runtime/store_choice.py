@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from ...cluster.connection.local_session import is_open
-from ...cluster.connection.local_stores import (
+from ...cluster.api.connection.local_session import is_open
+from ...cluster.api.connection.local_stores import (
     NAMESPACE,
     START_S,
     RunningStore,

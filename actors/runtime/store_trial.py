@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING, Any
 
 import ray
 
-from ...cluster.cold_placement import ObjectPrefix
+from ...cluster.base.support.error_reasons import root_cause
 from ...cluster.errors import TimeTierError, Unavailable
-from ...cluster.object_stores.cloud import open_store
-from ...cluster.object_stores.probe import probe
-from ...cluster.support.error_reasons import root_cause
+from ...cluster.infra.object_stores.cloud import open_store
+from ...cluster.infra.object_stores.probe import probe
+from ...cluster.model.placement.cold_placement import ObjectPrefix
 from .environments import pin_options
 from .ray_nodes import alive_machines
 
 if TYPE_CHECKING:
-    from ...cluster.config.model import ZonesConfig
+    from ...cluster.model.config.model import ZonesConfig
 
 _ENVIRONMENT = "; nodes have the environment in which Ray was started, and `timetier down` stops a local Ray"
 TRIAL_S = 300.0  # includes the start of a process on a slow machine; the store's client gives up far sooner

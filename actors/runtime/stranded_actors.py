@@ -11,8 +11,8 @@ from typing import Any
 
 import ray
 
+from ...cluster.base.support.error_reasons import root_cause
 from ...cluster.errors import Unavailable
-from ...cluster.support.error_reasons import root_cause
 from .ray_internals import named_actors, report_worker_end
 from .ray_nodes import ON_THE_HEAD
 

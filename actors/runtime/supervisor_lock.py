@@ -17,8 +17,8 @@ from pathlib import Path
 
 import msgspec
 
+from ...cluster.base.support.durable_file import private_opener
 from ...cluster.errors import Unavailable
-from ...cluster.support.durable_file import private_opener
 from .processes import send_signal, start_time, wait_for_exit
 
 _POLL_S = 0.05

@@ -1,7 +1,7 @@
 """The actor that adds cache nodes when the load rises, and removes them afterwards.
 
 It exists only if `cache.nodes` in the configuration has bounds. Every second it asks the cache nodes how busy they are;
-`cluster/scaling/cache_load.py` decides, and `lifecycle/node_lifecycle.py` starts and stops nodes. No request depends
+`cluster/operations/scaling/cache_load.py` decides, and `lifecycle/node_lifecycle.py` starts and stops nodes. No request depends
 on this actor. While it is down, the number of cache nodes stays as it is.
 
 Ray restarts it when it dies. A change that was under way is not continued: nodes that are not in the published
@@ -18,17 +18,17 @@ from typing import Any
 
 import ray
 
-from ...cluster.config.model import CacheRange, Config
+from ...cluster.base.node_names import ROUTER
+from ...cluster.base.status.actors import SERVING, SERVING_STATES
+from ...cluster.base.status.nodes import NodeStatus
+from ...cluster.base.status.scaling import ActorChanges, AutoscalerStatus, ScalingEvent
+from ...cluster.base.support.backoff import Backoff
+from ...cluster.base.support.error_reasons import root_cause
+from ...cluster.base.support.task_runner import TaskRunner
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
-from ...cluster.node_names import ROUTER
-from ...cluster.placement.topology import Topology
-from ...cluster.scaling.cache_load import LoadMonitor, LoopUsage, ScalingRules
-from ...cluster.status.actors import SERVING, SERVING_STATES
-from ...cluster.status.nodes import NodeStatus
-from ...cluster.status.scaling import ActorChanges, AutoscalerStatus, ScalingEvent
-from ...cluster.support.backoff import Backoff
-from ...cluster.support.error_reasons import root_cause
-from ...cluster.support.task_runner import TaskRunner
+from ...cluster.model.config.model import CacheRange, Config
+from ...cluster.model.placement.topology import Topology
+from ...cluster.operations.scaling.cache_load import LoadMonitor, LoopUsage, ScalingRules
 from ..lifecycle.actor_calls import CALL_S, call_actor, current_topology, find_actor, start_actor, wait_until_gone
 from ..lifecycle.node_lifecycle import set_cache_nodes, stop_unpublished
 from ..runtime.actor_log import start_actor_log

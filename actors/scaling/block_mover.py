@@ -1,6 +1,6 @@
 """The actor that moves blocks between cold groups. It exists only while there is something to move.
 
-It copies in runs of `cluster/sink/block_moves.py`. A run of the sink interrupts such a run; the actor then waits for
+It copies in runs of `cluster/operations/sink/block_moves.py`. A run of the sink interrupts such a run; the actor then waits for
 the sink and continues. Ray restarts the actor when it dies, and so does `timetier up` if blocks are left to move.
 """
 
@@ -16,21 +16,21 @@ from typing import Any
 
 import ray
 
-from ...cluster.connection.cluster_store import ClusterStore
+from ...cluster.api.connection.cluster_store import ClusterStore
+from ...cluster.base.status.job_states import ENDED
+from ...cluster.base.status.scaling import BlockMoveStatus
+from ...cluster.base.status.sink_runs import SinkRun
+from ...cluster.base.support.backoff import Backoff, doubled_s
+from ...cluster.base.support.error_reasons import root_cause
+from ...cluster.base.support.formatting import size
+from ...cluster.base.support.task_runner import TaskRunner
 from ...cluster.errors import TimeTierError
-from ...cluster.logs.writer import flush_log
-from ...cluster.placement.cold_rebalancing import ColdRebalancing, describe_cold
-from ...cluster.router.sink_runs import SILENT_S
-from ...cluster.scripting.drive import drive
-from ...cluster.sink.block_moves import MoveReport, move_blocks
-from ...cluster.sink.settings import settings_of
-from ...cluster.status.job_states import ENDED
-from ...cluster.status.scaling import BlockMoveStatus
-from ...cluster.status.sink_runs import SinkRun
-from ...cluster.support.backoff import Backoff, doubled_s
-from ...cluster.support.error_reasons import root_cause
-from ...cluster.support.formatting import size
-from ...cluster.support.task_runner import TaskRunner
+from ...cluster.infra.scripting.drive import drive
+from ...cluster.model.placement.cold_rebalancing import ColdRebalancing, describe_cold
+from ...cluster.operations.logs.writer import flush_log
+from ...cluster.operations.router.sink_runs import SILENT_S
+from ...cluster.operations.sink.block_moves import MoveReport, move_blocks
+from ...cluster.operations.sink.settings import settings_of
 from ..client.connection import connect_async
 from ..lifecycle.actor_calls import start_actor
 from ..lifecycle.node_lifecycle import remove_surplus

@@ -2,7 +2,7 @@
 
 Ray restarts it when it dies, and so does `timetier up` if a rebalancing is unfinished. So buckets keep moving after
 the terminal that began it is closed, after a restart of the cluster, and after a crash of the actor at any
-instant (`cluster/scaling/mover.py`).
+instant (`cluster/operations/scaling/mover.py`).
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from typing import Any
 import msgspec
 import ray
 
-from ...cluster.connection.cluster_store import ClusterStore
+from ...cluster.api.connection.cluster_store import ClusterStore
+from ...cluster.base.status.scaling import BucketMoveStatus
+from ...cluster.base.support.backoff import Backoff
+from ...cluster.base.support.error_reasons import root_cause
+from ...cluster.base.support.formatting import count
+from ...cluster.base.support.task_runner import TaskRunner
 from ...cluster.errors import TimeTierError, Unavailable
-from ...cluster.logs.writer import flush_log
-from ...cluster.placement.rebalancing import Rebalancing, describe, moving_buckets
-from ...cluster.placement.routing import Routing
-from ...cluster.scaling.mover import Mover, move_buckets
-from ...cluster.scaling.placement_log import change, paused, resumed, to_groups, turned_back, with_rate
-from ...cluster.scripting.drive import drive
-from ...cluster.status.scaling import BucketMoveStatus
-from ...cluster.support.backoff import Backoff
-from ...cluster.support.error_reasons import root_cause
-from ...cluster.support.formatting import count
-from ...cluster.support.task_runner import TaskRunner
+from ...cluster.infra.scripting.drive import drive
+from ...cluster.model.placement.rebalancing import Rebalancing, describe, moving_buckets
+from ...cluster.model.placement.routing import Routing
+from ...cluster.operations.logs.writer import flush_log
+from ...cluster.operations.scaling.mover import Mover, move_buckets
+from ...cluster.operations.scaling.placement_log import change, paused, resumed, to_groups, turned_back, with_rate
 from ..client.connection import connect_async
 from ..lifecycle.actor_calls import start_actor
 from ..lifecycle.idle_exit import IdleExit

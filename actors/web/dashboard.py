@@ -1,4 +1,4 @@
-"""The actor that serves the dashboard: web pages for operators (`cluster/dashboard/`).
+"""The actor that serves the dashboard: web pages for operators (`cluster/operations/dashboard/`).
 
 Every ten seconds it asks for what `timetier status` shows, and keeps the last day of it in memory. Pages are built from
 that, so viewing them causes no calls to nodes, except for the measurement of tiers (`freshness.py`), the last events
@@ -22,44 +22,44 @@ from typing import Any
 import ray
 from aiohttp import web
 
-from ...cluster.admin.disk_use import ask_space
-from ...cluster.admin.explanation import Explanation
-from ...cluster.admin.item_places import Places, find_places
-from ...cluster.admin.tiers import Survey, survey
-from ...cluster.catalog.table_drop import require_table
-from ...cluster.client.explaining import explain_from_nodes
-from ...cluster.config.model import Config
-from ...cluster.connection.cluster_store import ClusterStore
-from ...cluster.dashboard import pages
-from ...cluster.dashboard.activity import activity
-from ...cluster.dashboard.backups import BackupLog
-from ...cluster.dashboard.charts import clock
-from ...cluster.dashboard.freshness import Change, SurveySchedule, Writes, change_since
-from ...cluster.dashboard.history import SPANS_S, History, NodeLoad, node_loads
-from ...cluster.dashboard.jobs import jobs, next_job, next_sink
-from ...cluster.dashboard.tiers import tiers, totals
-from ...cluster.dashboard.timeline import NEWEST, form_fields, newest, owner_of_form, timeline
+from ...cluster.access.catalog.table_drop import require_table
+from ...cluster.access.explain.explanation import Explanation
+from ...cluster.access.explain.item_places import Places, find_places
+from ...cluster.access.requests.read_requests import ReadQueries
+from ...cluster.access.requests.reads_and_writes import read_pages
+from ...cluster.api.client.explaining import explain_from_nodes
+from ...cluster.api.connection.cluster_store import ClusterStore
+from ...cluster.api.http.gateway.tls import Certificate
+from ...cluster.base.node_names import ROUTER, tier_of
+from ...cluster.base.status.actors import ActorStatus
+from ...cluster.base.status.cluster import ClusterStatus
+from ...cluster.base.status.nodes import NodeStatus
+from ...cluster.base.status.scaling import BlockMoveStatus, BucketMoveStatus
+from ...cluster.base.status.summary import WORKS, headline
+from ...cluster.base.support.backoff import Backoff
+from ...cluster.base.support.durable_file import write_durably
+from ...cluster.base.support.error_reasons import root_cause
+from ...cluster.base.support.own_folder import OwnFolder
+from ...cluster.base.support.task_runner import TaskRunner
 from ...cluster.errors import InvalidRequest, TimeTierError, TooLarge, Unavailable
-from ...cluster.http.gateway.tls import Certificate
-from ...cluster.keys import owner_bytes, table_bytes, timeline_key
-from ...cluster.logs.busiest import Busiest, Counts, calls_of_applications
-from ...cluster.logs.lines import Event
-from ...cluster.logs.writer import hide
-from ...cluster.node_names import ROUTER, tier_of
-from ...cluster.scripting.drive import drive
-from ...cluster.status.actors import ActorStatus
-from ...cluster.status.cluster import ClusterStatus
-from ...cluster.status.nodes import NodeStatus
-from ...cluster.status.scaling import BlockMoveStatus, BucketMoveStatus
-from ...cluster.status.summary import WORKS, headline
-from ...cluster.support.backoff import Backoff
-from ...cluster.support.durable_file import write_durably
-from ...cluster.support.error_reasons import root_cause
-from ...cluster.support.own_folder import OwnFolder
-from ...cluster.support.task_runner import TaskRunner
-from ...cluster.timelines.packed_items import Item
-from ...cluster.transport.read_requests import ReadQueries
-from ...cluster.transport.reads_and_writes import read_pages
+from ...cluster.infra.scripting.drive import drive
+from ...cluster.model.config.model import Config
+from ...cluster.model.keys import owner_bytes, table_bytes, timeline_key
+from ...cluster.model.timelines.packed_items import Item
+from ...cluster.operations.admin.disk_use import ask_space
+from ...cluster.operations.admin.tiers import Survey, survey
+from ...cluster.operations.dashboard import pages
+from ...cluster.operations.dashboard.activity import activity
+from ...cluster.operations.dashboard.backups import BackupLog
+from ...cluster.operations.dashboard.charts import clock
+from ...cluster.operations.dashboard.freshness import Change, SurveySchedule, Writes, change_since
+from ...cluster.operations.dashboard.history import SPANS_S, History, NodeLoad, node_loads
+from ...cluster.operations.dashboard.jobs import jobs, next_job, next_sink
+from ...cluster.operations.dashboard.tiers import tiers, totals
+from ...cluster.operations.dashboard.timeline import NEWEST, form_fields, newest, owner_of_form, timeline
+from ...cluster.operations.logs.busiest import Busiest, Counts, calls_of_applications
+from ...cluster.operations.logs.lines import Event
+from ...cluster.operations.logs.writer import hide
 from ..client.connection import connect_async
 from ..lifecycle.actor_calls import find_actor, start_actor
 from ..monitoring.cluster_metrics import ClusterMetrics

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from cachetools import TTLCache
 
-from ...cluster.support.durable_file import make_folder_durably, write_durably
+from ...cluster.base.support.durable_file import make_folder_durably, write_durably
 
 COOKIE = "timetier_token"  # the cookie in which a program may send the token itself
 CODE_S = 3_600.0

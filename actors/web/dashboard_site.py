@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 
 from aiohttp import web
 
-from ...cluster.dashboard.rendering import STATIC, Renderer
+from ...cluster.operations.dashboard.rendering import STATIC, Renderer
 from .dashboard_access import DashboardAccess
 
 _CREDENTIALS = ("login", "token")  # in the query of an address

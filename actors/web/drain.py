@@ -13,7 +13,7 @@ import sys
 import time
 from pathlib import Path
 
-from ...cluster.support.durable_file import write_durably
+from ...cluster.base.support.durable_file import write_durably
 from ..runtime.processes import send_signal, start_time
 
 _DRAIN_S = 30.0  # a gateway has ten seconds to finish its requests

@@ -1,4 +1,4 @@
-"""The actor around one HTTP gateway (`cluster/http/gateway/`). `control/gateways.py` starts and stops gateways.
+"""The actor around one HTTP gateway (`cluster/api/http/gateway/`). `control/gateways.py` starts and stops gateways.
 
 A gateway is a client of the cluster. It needs the Router only to start, and then follows changes of the topology and
 the secret like any other client. Like a node, it runs its own event loop. If it can't serve, it keeps running so that
@@ -23,17 +23,17 @@ from typing import TYPE_CHECKING, Any, Final
 
 import ray
 
-from ...cluster.config.model import Config, GatewayConfig
-from ...cluster.config.placement import NodePlace
+from ...cluster.base.status.actors import SERVING
+from ...cluster.base.status.gateways import GatewayStatus
+from ...cluster.base.support.durable_file import make_folder_durably, write_durably
+from ...cluster.base.support.error_reasons import root_cause
+from ...cluster.base.support.event_loop import new_event_loop
+from ...cluster.base.support.garbage_collector import freeze_start
+from ...cluster.base.support.process_usage import resident_mb
 from ...cluster.errors import ConfigError, TimeTierError
-from ...cluster.logs.writer import flush_log
-from ...cluster.status.actors import SERVING
-from ...cluster.status.gateways import GatewayStatus
-from ...cluster.support.durable_file import make_folder_durably, write_durably
-from ...cluster.support.error_reasons import root_cause
-from ...cluster.support.event_loop import new_event_loop
-from ...cluster.support.garbage_collector import freeze_start
-from ...cluster.support.process_usage import resident_mb
+from ...cluster.model.config.model import Config, GatewayConfig
+from ...cluster.model.config.placement import NodePlace
+from ...cluster.operations.logs.writer import flush_log
 from ..router.stub import RouterStub, jittered_backoff
 from ..runtime.actor_log import start_actor_log
 from ..runtime.metrics import TaggedGauges, export_metrics
@@ -44,7 +44,7 @@ from ..runtime.ray_nodes import was_restarted
 from .drain import note_process, remove_note
 
 if TYPE_CHECKING:
-    from ...cluster.http.gateway.server import Gateway
+    from ...cluster.api.http.gateway.server import Gateway
 
 _DRAIN_S = 10.0  # less than `STOP_S`
 _OWN_PORT_S = 60.0  # the former process of this actor may outlive its raylet, and hold the port
@@ -82,7 +82,7 @@ class GatewayActor:
 
     def check_certificates(self, config: str) -> None:
         """Raise ConfigError if a restart with `config` could not use the TLS files of this machine."""
-        from ...cluster.http.gateway.tls import server_context
+        from ...cluster.api.http.gateway.tls import server_context
 
         server_context(Config.of_running_cluster(config).gateway)
 
@@ -132,7 +132,7 @@ class _Runner:
 
     async def _serve(self) -> None:
         # Not at the top: Ray imports this module in each process that looks up the actor, such as `timetier status`.
-        from ...cluster.http.gateway.server import Gateway
+        from ...cluster.api.http.gateway.server import Gateway
         from ..client.connection import connect_async
 
         backoff, store = jittered_backoff(), None

@@ -19,12 +19,12 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from timetier.cluster.backup.take import take_backup
-from timetier.cluster.backup.target import Target
-from timetier.cluster.carriers.base import Then
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import Config
-from timetier.cluster.support.garbage_collector import collect_rarely
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.base.support.garbage_collector import collect_rarely
+from timetier.cluster.infra.carriers.base import Then
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.operations.backup.archive.target import Target
+from timetier.cluster.operations.backup.take.take import take_backup
 
 from ..harness.nodes import NodeProcesses, open_store, topology_in
 from ..harness.prefill import fill

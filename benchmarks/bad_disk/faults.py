@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from timetier.cluster.config.model import Config
+from timetier.cluster.model.config.model import Config
 
 from ..harness.nodes import BEHIND_RELAY, NodeProcesses, topology_in
 from ..harness.processes import StartError, start_module

@@ -13,9 +13,9 @@ from random import Random
 from typing import Any, NamedTuple
 
 import click
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import Config
-from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.operations.sink.settings import SinkSettings
 from timetier.jobs.commands.common import table_of
 
 from ..harness.command import Output, Report, output_options, progress, temporary_folder

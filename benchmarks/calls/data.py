@@ -6,7 +6,7 @@ import itertools
 from random import Random
 from typing import Any
 
-from timetier.cluster.keys import bucket_of, timeline_key
+from timetier.cluster.model.keys import bucket_of, timeline_key
 
 HOT, SUNK, TYPED, WRITTEN = "hot", "sunk", "typed", "written"  # tables
 LONG = "long"  # the owner of the only long timeline

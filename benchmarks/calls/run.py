@@ -26,8 +26,8 @@ from typing import cast
 import click
 import timetier
 from timetier.actors.temporary import temporary_cluster
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.operations.sink.settings import SinkSettings
 from timetier.jobs.commands.common import table_of
 
 from ..harness.command import Output, Report, output_options, progress, temporary_folder

@@ -19,8 +19,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import Config
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.model.config.model import Config
 from timetier.jobs.bench.report import spread
 
 from ..harness.command import Report, progress

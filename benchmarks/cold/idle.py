@@ -11,8 +11,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from timetier.cluster.config.model import load_config
-from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.model.config.model import load_config
+from timetier.cluster.operations.sink.settings import SinkSettings
 from timetier.jobs.bench.data import Dataset
 
 from ..harness.command import progress

@@ -21,12 +21,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 from unittest import mock
 
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import Config
-from timetier.cluster.keys import bucket_of, timeline_key
-from timetier.cluster.object_stores import cloud
-from timetier.cluster.object_stores.store import ObjectStore, file_key, group_folder
-from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.infra.object_stores import cloud
+from timetier.cluster.infra.object_stores.store import ObjectStore, file_key, group_folder
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.keys import bucket_of, timeline_key
+from timetier.cluster.operations.sink.settings import SinkSettings
 
 from ..harness.command import progress
 from ..harness.nodes import NodeProcesses, open_store, with_one_replica

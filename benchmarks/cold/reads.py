@@ -19,12 +19,12 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from timetier.cluster.blocks.block import decode_block, read_index
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.table import AsyncTable
-from timetier.cluster.config.model import Config
-from timetier.cluster.keys import bucket_of, item_keys_timestamps, timeline_key
-from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.api.client.table import AsyncTable
+from timetier.cluster.model.blocks.block import decode_block, read_index
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.keys import bucket_of, item_keys_timestamps, timeline_key
+from timetier.cluster.operations.sink.settings import SinkSettings
 from timetier.jobs.bench.data import Dataset
 from timetier.jobs.bench.report import spread
 from timetier.jobs.bench.run import TimeTierSubject

@@ -17,12 +17,12 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from timetier.cluster.blocks.block import FileBuilder, FileIndex, checksum, read_index
-from timetier.cluster.blocks.rows import Rows
-from timetier.cluster.carriers.direct import DirectCarrier, host_id
-from timetier.cluster.config.model import Config
-from timetier.cluster.keys import item_key
-from timetier.cluster.messages import (
+from timetier.cluster.infra.carriers.direct import DirectCarrier, host_id
+from timetier.cluster.model.blocks.block import FileBuilder, FileIndex, checksum, read_index
+from timetier.cluster.model.blocks.rows import Rows
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.keys import item_key
+from timetier.cluster.model.messages import (
     BlockBytes,
     BlockRead,
     DiskReplace,

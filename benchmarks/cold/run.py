@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 import click
-from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.operations.sink.settings import SinkSettings
 from timetier.jobs.sample import SAMPLE, SAMPLE_COLUMNS
 
 from ..harness.command import Output, Report, output_options, progress, temporary_folder

@@ -16,16 +16,16 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from timetier.cluster.blocks.block import FileBuilder, IndexEntry, read_index
-from timetier.cluster.blocks.rows import Rows
-from timetier.cluster.carriers.direct import DirectCarrier, DirectServer, host_id
-from timetier.cluster.cold.scrubber import USUAL_MB_PER_S, ScrubSettings
-from timetier.cluster.cold.service import ColdService
-from timetier.cluster.config.model import Config
-from timetier.cluster.keys import item_key
-from timetier.cluster.messages import BlockBytes, BlockRead, ScrubNow
-from timetier.cluster.placement.topology import Topology
-from timetier.cluster.support.counters import Counters
+from timetier.cluster.base.support.counters import Counters
+from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer, host_id
+from timetier.cluster.model.blocks.block import FileBuilder, IndexEntry, read_index
+from timetier.cluster.model.blocks.rows import Rows
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.keys import item_key
+from timetier.cluster.model.messages import BlockBytes, BlockRead, ScrubNow
+from timetier.cluster.model.placement.topology import Topology
+from timetier.cluster.nodes.cold.scrubber import USUAL_MB_PER_S, ScrubSettings
+from timetier.cluster.nodes.cold.service import ColdService
 
 from ..harness.command import progress
 

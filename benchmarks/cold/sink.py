@@ -20,11 +20,11 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from timetier.cluster.blocks.block import read_index
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.table import AsyncTable
-from timetier.cluster.config.model import Config
-from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.api.client.table import AsyncTable
+from timetier.cluster.model.blocks.block import read_index
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.operations.sink.settings import SinkSettings
 from timetier.jobs.loading.rejects import Rejects
 from timetier.jobs.loading.rows import Columns, read_rows
 from timetier.jobs.loading.sources import open_source

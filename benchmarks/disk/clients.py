@@ -9,8 +9,8 @@ from typing import Any
 
 from timetier.actors.client.connection import connect_async
 from timetier.actors.runtime.ray_session import connect_ray
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import Config
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.model.config.model import Config
 from timetier.jobs.bench.data import Dataset
 from timetier.jobs.bench.run import TimeTierSubject
 

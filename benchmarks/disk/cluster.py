@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from timetier.cluster.config.model import Config, load_config
-from timetier.cluster.storage.data_folder import ENGINE_FOLDER
+from timetier.cluster.model.config.model import Config, load_config
+from timetier.cluster.nodes.storage.data_folder import ENGINE_FOLDER
 
 from ..harness.nodes import NodeProcesses
 from ..harness.processes import StartError

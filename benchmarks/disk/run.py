@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import Any
 
 import click
-from timetier.cluster.config.model import Config
-from timetier.cluster.support.folder_size import folder_size
+from timetier.cluster.base.support.folder_size import folder_size
+from timetier.cluster.model.config.model import Config
 
 from ..harness.command import Output, Report, chosen_options, output_options, progress, temporary_folder
 from ..harness.machine import describe_machine

@@ -7,7 +7,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
-from timetier.cluster.config.model import Config
+from timetier.cluster.model.config.model import Config
 from timetier.jobs.bench.data import Dataset, Write
 from timetier.jobs.bench.workloads import Workload
 

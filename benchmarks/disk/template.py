@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from rocksdict import AccessType, Options, Rdict
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import Config
-from timetier.cluster.sink.settings import settings_of
-from timetier.cluster.storage.data_folder import ENGINE_FOLDER
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.nodes.storage.data_folder import ENGINE_FOLDER
+from timetier.cluster.operations.sink.settings import settings_of
 from timetier.jobs.bench.run import TimeTierSubject
 
 from ..harness.command import progress, temporary_folder

@@ -20,8 +20,8 @@ from timetier.benchmarks.harness.processes import cpu_seconds
 from timetier.benchmarks.harness.sink_runs import until_evicted
 from timetier.benchmarks.lifetime import first_reads_data as data
 from timetier.benchmarks.lifetime import years_model as years
-from timetier.cluster.client.table import AsyncTable
-from timetier.cluster.support.garbage_collector import collect_rarely
+from timetier.cluster.api.client.table import AsyncTable
+from timetier.cluster.base.support.garbage_collector import collect_rarely
 
 LIMIT = 20
 FEED, PAGE, PUT = "feed", "page", "put"

@@ -21,7 +21,7 @@ from typing import Any
 import numpy as np
 from timetier.actors.client.connection import connect_async
 from timetier.actors.runtime.ray_session import connect_ray
-from timetier.cluster.client.table import AsyncTable
+from timetier.cluster.api.client.table import AsyncTable
 from timetier.jobs.bench.data import Dataset
 
 from ..harness.histogram import latency_class

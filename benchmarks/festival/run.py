@@ -27,9 +27,9 @@ from typing import Any
 import click
 from timetier.actors.client.connection import connect_async
 from timetier.actors.temporary import running_cluster
-from timetier.cluster.config.model import CacheRange, load_config
-from timetier.cluster.connection.cluster_store import ClusterStore
-from timetier.cluster.scaling.cache_load import ScalingRules
+from timetier.cluster.api.connection.cluster_store import ClusterStore
+from timetier.cluster.model.config.model import CacheRange, load_config
+from timetier.cluster.operations.scaling.cache_load import ScalingRules
 from timetier.jobs.bench.data import Dataset
 
 from ..harness.command import Output, output_options

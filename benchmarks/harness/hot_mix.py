@@ -12,11 +12,11 @@ import time
 from dataclasses import dataclass, field
 
 import numpy as np
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.table import AsyncTable
-from timetier.cluster.config.model import SinkConfig
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.api.client.table import AsyncTable
 from timetier.cluster.errors import TimeTierError
-from timetier.cluster.sink.settings import settings_of
+from timetier.cluster.model.config.model import SinkConfig
+from timetier.cluster.operations.sink.settings import settings_of
 
 from .sink_runs import run_sink
 

@@ -17,13 +17,13 @@ from functools import cache, partial
 from pathlib import Path
 
 from rocksdict import IngestExternalFileOptions, SstFileWriter
-from timetier.cluster.config.model import Config
-from timetier.cluster.identity.folder_identity import open_identity
-from timetier.cluster.keys import item_key, priority, timeline_key
-from timetier.cluster.messages import PUT, Ballot
-from timetier.cluster.placement.routing import Routing
-from timetier.cluster.placement.topology import Topology
-from timetier.cluster.replica.state.rows import (
+from timetier.cluster.infra.folders.folder_identity import open_identity
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.keys import item_key, priority, timeline_key
+from timetier.cluster.model.messages import PUT, Ballot
+from timetier.cluster.model.placement.routing import Routing
+from timetier.cluster.model.placement.topology import Topology
+from timetier.cluster.nodes.replica.state.rows import (
     Record,
     TimelineMeta,
     encode_record,
@@ -32,11 +32,11 @@ from timetier.cluster.replica.state.rows import (
     meta_key,
     row_key,
 )
-from timetier.cluster.replica.state.trim_queue import SWEPT_KEY
-from timetier.cluster.storage.data_folder import ENGINE_FOLDER
-from timetier.cluster.storage.rocksdb.engine import RocksEngine
-from timetier.cluster.storage.rocksdb.options import block_cache, database_options
-from timetier.cluster.storage.rocksdb.tree_shape import TreeShape
+from timetier.cluster.nodes.replica.state.trim_queue import SWEPT_KEY
+from timetier.cluster.nodes.storage.data_folder import ENGINE_FOLDER
+from timetier.cluster.nodes.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.nodes.storage.rocksdb.options import block_cache, database_options
+from timetier.cluster.nodes.storage.rocksdb.tree_shape import TreeShape
 from timetier.jobs.bench.data import Dataset
 
 _ITEMS_A_PROCESS = 1_000_000

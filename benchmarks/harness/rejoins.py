@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from timetier.cluster.client.store import AsyncStore
+from timetier.cluster.api.client.store import AsyncStore
 from timetier.cluster.errors import TimeTierError
 
 WAIT_S = 3_600.0

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 
-from timetier.cluster.client.store import AsyncStore
+from timetier.cluster.api.client.store import AsyncStore
 from timetier.cluster.errors import TimeTierError
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.sink.plan import chosen_cut_offs
-from timetier.cluster.sink.script import SinkReport, TableSink, sink
-from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.operations.sink.plan import chosen_cut_offs
+from timetier.cluster.operations.sink.script import SinkReport, TableSink, sink
+from timetier.cluster.operations.sink.settings import SinkSettings
 
 _START_S = 60.0
 _EVICTED_S = 120.0

@@ -17,18 +17,18 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 import msgspec
-from timetier.cluster.carriers.direct import DirectCarrier, DirectServer
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.budget import queued_mb, sends_mb
-from timetier.cluster.config.model import Config
-from timetier.cluster.identity.folder_identity import open_identity
-from timetier.cluster.placement.address import Address
-from timetier.cluster.placement.rebalancing import Rebalancing
-from timetier.cluster.placement.topology import Topology
-from timetier.cluster.scripting.view import settings_of
-from timetier.cluster.storage.service import StorageService
-from timetier.cluster.support.event_loop import new_event_loop
-from timetier.cluster.support.garbage_collector import collect_rarely
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.base.support.event_loop import new_event_loop
+from timetier.cluster.base.support.garbage_collector import collect_rarely
+from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer
+from timetier.cluster.infra.folders.folder_identity import open_identity
+from timetier.cluster.infra.scripting.view import settings_of
+from timetier.cluster.model.config.budget import queued_mb, sends_mb
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.placement.address import Address
+from timetier.cluster.model.placement.rebalancing import Rebalancing
+from timetier.cluster.model.placement.topology import Topology
+from timetier.cluster.nodes.storage.service import StorageService
 
 from ..harness.nodes import SECRET, FixedTopology, make_service
 from ..harness.processes import WorkerError, cpu_seconds, ignoring_signals

@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import pyarrow.parquet as pq
-from timetier.cluster.client.table import AsyncTable
-from timetier.cluster.config.model import Config
-from timetier.cluster.scaling.mover import Mover, move_buckets
-from timetier.cluster.scaling.placement_log import change, to_groups
-from timetier.cluster.scripting.drive import drive
+from timetier.cluster.api.client.table import AsyncTable
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.operations.scaling.mover import Mover, move_buckets
+from timetier.cluster.operations.scaling.placement_log import change, to_groups
 
 from ..harness.command import Report, progress, temporary_folder
 from ..harness.machine import describe_machine

@@ -15,15 +15,17 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
-from timetier.cluster.blocks.block import SCHEMA, FileBuilder, checksum
-from timetier.cluster.blocks.ipc_file import message_of
-from timetier.cluster.blocks.link import FORMAT, Block, Link, encode_link
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.identity.folder_identity import open_identity
-from timetier.cluster.keys import item_key, priority, system_timeline, timeline_hash, timeline_key
-from timetier.cluster.messages import PUT
-from timetier.cluster.placement.topology import Topology
-from timetier.cluster.replica.state.rows import (
+from timetier.cluster.access.requests.reads_and_writes import WriteRequest, write
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.infra.folders.folder_identity import open_identity
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.model.blocks.block import SCHEMA, FileBuilder, checksum
+from timetier.cluster.model.blocks.ipc_file import message_of
+from timetier.cluster.model.blocks.link import FORMAT, Block, Link, encode_link
+from timetier.cluster.model.keys import item_key, priority, system_timeline, timeline_hash, timeline_key
+from timetier.cluster.model.messages import PUT
+from timetier.cluster.model.placement.topology import Topology
+from timetier.cluster.nodes.replica.state.rows import (
     Record,
     TimelineMeta,
     encode_record,
@@ -32,13 +34,11 @@ from timetier.cluster.replica.state.rows import (
     meta_key,
     row_key,
 )
-from timetier.cluster.replica.state.trim_queue import SWEPT_KEY
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.sink.cold_calls import copy_to_node
-from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.storage.data_folder import ENGINE_FOLDER
-from timetier.cluster.storage.rocksdb.engine import RocksEngine
-from timetier.cluster.transport.reads_and_writes import WriteRequest, write
+from timetier.cluster.nodes.replica.state.trim_queue import SWEPT_KEY
+from timetier.cluster.nodes.storage.data_folder import ENGINE_FOLDER
+from timetier.cluster.nodes.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.operations.sink.cold_calls import copy_to_node
+from timetier.cluster.operations.sink.settings import SinkSettings
 
 from ..harness.posts import post
 

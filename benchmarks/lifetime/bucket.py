@@ -9,11 +9,11 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import Config
-from timetier.cluster.messages import Ping
-from timetier.cluster.sink.script import SinkReport
-from timetier.cluster.sink.settings import settings_of
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.messages import Ping
+from timetier.cluster.operations.sink.script import SinkReport
+from timetier.cluster.operations.sink.settings import settings_of
 
 from ..harness.command import progress
 from ..harness.nodes import NodeProcesses, open_store, topology_in

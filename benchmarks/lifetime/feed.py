@@ -13,15 +13,15 @@ from typing import Any
 import numpy as np
 from timetier.actors.client.connection import connect_async
 from timetier.actors.temporary import running_cluster
-from timetier.cluster.config.model import Config
-from timetier.cluster.connection.cluster_store import ClusterStore
+from timetier.cluster.api.connection.cluster_store import ClusterStore
 from timetier.cluster.errors import TimeTierError
-from timetier.cluster.keys import item_key, timeline_key
-from timetier.cluster.messages import PUT, Ages, AskAges, pack_u32
-from timetier.cluster.replica.state.rows import encode_row, row_key
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.scripting.replicas import Patience, Query, ask_any
-from timetier.cluster.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.infra.scripting.replicas import Patience, Query, ask_any
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.keys import item_key, timeline_key
+from timetier.cluster.model.messages import PUT, Ages, AskAges, pack_u32
+from timetier.cluster.nodes.replica.state.rows import encode_row, row_key
+from timetier.cluster.nodes.storage.rocksdb.engine import RocksEngine
 
 from ..harness.command import progress
 from ..harness.machine import describe_machine

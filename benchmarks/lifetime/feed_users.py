@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from itertools import accumulate
 from random import Random
 
-from timetier.cluster.client.table import AsyncTable
+from timetier.cluster.api.client.table import AsyncTable
 from timetier.cluster.errors import TimeTierError
 
 from ..harness.posts import post

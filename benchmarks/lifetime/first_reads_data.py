@@ -18,18 +18,18 @@ from typing import NamedTuple
 
 from timetier.benchmarks.harness.processes import cpu_seconds
 from timetier.benchmarks.harness.sink_runs import until_evicted
-from timetier.cluster.config.model import Config
-from timetier.cluster.identity.folder_identity import open_identity
-from timetier.cluster.keys import bucket_of, item_key, priority, timeline_key
-from timetier.cluster.messages import PUT
-from timetier.cluster.replica.state import rows
-from timetier.cluster.replica.state.trim_queue import SWEPT_KEY
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.sink.plan import standing_cut_offs
-from timetier.cluster.sink.script import TableSink, sink
-from timetier.cluster.sink.settings import settings_of
-from timetier.cluster.sink.storage_calls import strong_links
-from timetier.cluster.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.infra.folders.folder_identity import open_identity
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.keys import bucket_of, item_key, priority, timeline_key
+from timetier.cluster.model.messages import PUT
+from timetier.cluster.nodes.replica.state import rows
+from timetier.cluster.nodes.replica.state.trim_queue import SWEPT_KEY
+from timetier.cluster.nodes.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.operations.sink.plan import standing_cut_offs
+from timetier.cluster.operations.sink.script import TableSink, sink
+from timetier.cluster.operations.sink.settings import settings_of
+from timetier.cluster.operations.sink.storage_calls import strong_links
 from timetier.jobs.loading.rejects import Rejects
 from timetier.jobs.loading.rows import read_rows
 from timetier.jobs.loading.sources import open_source

@@ -7,9 +7,9 @@ import sys
 from pathlib import Path
 
 from timetier.benchmarks.harness.nodes import _serve
-from timetier.cluster.config.model import Config
-from timetier.cluster.support import cached_reads
-from timetier.cluster.support.event_loop import new_event_loop
+from timetier.cluster.base.support import cached_reads
+from timetier.cluster.base.support.event_loop import new_event_loop
+from timetier.cluster.model.config.model import Config
 
 _SPREAD = 0.618034  # its multiples fill the range from 0 to 1 evenly
 

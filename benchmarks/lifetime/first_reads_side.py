@@ -18,7 +18,7 @@ from typing import Any
 from timetier.benchmarks.harness.processes import cpu_seconds
 from timetier.benchmarks.harness.sink_runs import until_evicted
 from timetier.benchmarks.harness.slow_disk import Delays, SlowDisk
-from timetier.cluster.support.garbage_collector import collect_rarely
+from timetier.cluster.base.support.garbage_collector import collect_rarely
 
 from .first_reads_data import config, load, read_source, sink_all
 from .years_calls import OnPostgres, OnTimeTier

@@ -17,15 +17,15 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from timetier.cluster.blocks.block import PARTIAL, FileBuilder
-from timetier.cluster.blocks.link import Link
-from timetier.cluster.blocks.rows import Rows
-from timetier.cluster.config.model import Config
-from timetier.cluster.keys import bucket_of, item_key
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.sink import plan
-from timetier.cluster.sink.ownership import claim_prefix
-from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.model.blocks.block import PARTIAL, FileBuilder
+from timetier.cluster.model.blocks.link import Link
+from timetier.cluster.model.blocks.rows import Rows
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.keys import bucket_of, item_key
+from timetier.cluster.operations.sink import plan
+from timetier.cluster.operations.sink.ownership import claim_prefix
+from timetier.cluster.operations.sink.settings import SinkSettings
 
 from ..harness.command import Report, progress
 from ..harness.processes import cpu_seconds, peak_memory_bytes

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from rocksdict import AccessType, Options, Rdict
-from timetier.cluster.admin.tiers import survey
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import Config
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.sink.settings import settings_of
-from timetier.cluster.storage.data_folder import ENGINE_FOLDER
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.nodes.storage.data_folder import ENGINE_FOLDER
+from timetier.cluster.operations.admin.tiers import survey
+from timetier.cluster.operations.sink.settings import settings_of
 from timetier.jobs.commands.tiers import survey_text
 
 from ..harness.command import progress

@@ -18,7 +18,7 @@ from unittest import mock
 from timetier.benchmarks.harness.processes import ROOT, cpu_seconds
 from timetier.benchmarks.harness.sink_runs import until_evicted
 from timetier.benchmarks.harness.slow_disk import Delays, SlowDisk
-from timetier.cluster.client.store import AsyncStore
+from timetier.cluster.api.client.store import AsyncStore
 
 from .years_model import ALL_BUCKETS, TABLE, Model, all_links, compact, daily_run, running, value
 

@@ -6,8 +6,8 @@ import random
 from pathlib import Path
 
 import pyarrow as pa
-from timetier.cluster.backup.take import take_backup
-from timetier.cluster.backup.target import Target
+from timetier.cluster.operations.backup.archive.target import Target
+from timetier.cluster.operations.backup.take.take import take_backup
 
 from .years_calls import Figures, cold_files
 from .years_model import ALL_BUCKETS, DAY, TABLE, Model, all_links, daily_run, running

@@ -22,25 +22,25 @@ import numpy as np
 from timetier.benchmarks.harness.nodes import NodeProcesses, open_store
 from timetier.benchmarks.harness.posts import post
 from timetier.benchmarks.harness.sink_runs import until_evicted, until_it_answers
-from timetier.cluster.blocks.block import FileBuilder, checksum
-from timetier.cluster.blocks.link import Link, encode_link
-from timetier.cluster.blocks.rows import Rows
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import Config
-from timetier.cluster.identity.folder_identity import open_identity
-from timetier.cluster.keys import bucket_of, item_key, priority, system_timeline, timeline_key
-from timetier.cluster.messages import PUT
-from timetier.cluster.replica.state import rows
-from timetier.cluster.replica.state.trim_queue import SWEPT_KEY
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.sink import plan
-from timetier.cluster.sink.cold_calls import copy_to_node
-from timetier.cluster.sink.script import SinkReport, TableSink, sink
-from timetier.cluster.sink.settings import SinkSettings, settings_of
-from timetier.cluster.sink.storage_calls import strong_links
-from timetier.cluster.sink.turns import Cadence
-from timetier.cluster.storage.rocksdb.engine import RocksEngine
-from timetier.cluster.transport.reads_and_writes import WriteRequest, write
+from timetier.cluster.access.requests.reads_and_writes import WriteRequest, write
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.infra.folders.folder_identity import open_identity
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.model.blocks.block import FileBuilder, checksum
+from timetier.cluster.model.blocks.link import Link, encode_link
+from timetier.cluster.model.blocks.rows import Rows
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.keys import bucket_of, item_key, priority, system_timeline, timeline_key
+from timetier.cluster.model.messages import PUT
+from timetier.cluster.nodes.replica.state import rows
+from timetier.cluster.nodes.replica.state.trim_queue import SWEPT_KEY
+from timetier.cluster.nodes.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.operations.sink import plan
+from timetier.cluster.operations.sink.cold_calls import copy_to_node
+from timetier.cluster.operations.sink.script import SinkReport, TableSink, sink
+from timetier.cluster.operations.sink.settings import SinkSettings, settings_of
+from timetier.cluster.operations.sink.storage_calls import strong_links
+from timetier.cluster.operations.sink.turns import Cadence
 
 TABLE = "posts"
 DAY = 86_400 * 10**6

@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 from timetier.benchmarks.harness.nodes import _serve
-from timetier.cluster.config.model import Config
-from timetier.cluster.support.event_loop import new_event_loop
+from timetier.cluster.base.support.event_loop import new_event_loop
+from timetier.cluster.model.config.model import Config
 
 if __name__ == "__main__":
     name, folder, text = sys.argv[-3:]

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 import timetier
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import Config
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.model.config.model import Config
 
 from ..harness.nodes import NodeProcesses, open_store
 from . import over_tls

@@ -12,11 +12,11 @@ import sys
 from pathlib import Path
 
 from msgspec.structs import replace
-from timetier.cluster.carriers.direct import DirectCarrier, DirectServer, NodeTls
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import Config
-from timetier.cluster.placement.address import Address
-from timetier.cluster.support.event_loop import new_event_loop
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.base.support.event_loop import new_event_loop
+from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer, NodeTls
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.placement.address import Address
 
 from ..harness import nodes
 

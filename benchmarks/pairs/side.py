@@ -17,9 +17,9 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
-from timetier.cluster.client.table import AsyncTable
-from timetier.cluster.config.model import Config
-from timetier.cluster.support.garbage_collector import collect_rarely
+from timetier.cluster.api.client.table import AsyncTable
+from timetier.cluster.base.support.garbage_collector import collect_rarely
+from timetier.cluster.model.config.model import Config
 
 from ..harness.nodes import NodeProcesses, open_store
 from ..harness.processes import cpu_seconds

@@ -17,17 +17,17 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 from msgspec import structs
-from timetier.cluster.backup.format import Manifest
-from timetier.cluster.backup.reader import find_backup
-from timetier.cluster.backup.restore import restore_backup
-from timetier.cluster.backup.restore_calls import RestoreSettings
-from timetier.cluster.backup.take import take_backup
-from timetier.cluster.backup.target import Target
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import Config
-from timetier.cluster.placement.topology import Restoring
-from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.support.garbage_collector import collect_rarely
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.base.support.garbage_collector import collect_rarely
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.placement.topology import Restoring
+from timetier.cluster.operations.backup.archive.format import Manifest
+from timetier.cluster.operations.backup.archive.reader import find_backup
+from timetier.cluster.operations.backup.archive.target import Target
+from timetier.cluster.operations.backup.restore.restore import restore_backup
+from timetier.cluster.operations.backup.restore.restore_calls import RestoreSettings
+from timetier.cluster.operations.backup.take.take import take_backup
+from timetier.cluster.operations.sink.settings import SinkSettings
 
 from ..harness.nodes import open_store, topology_in
 from ..harness.prefill import fill

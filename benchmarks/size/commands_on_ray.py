@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 import timetier
 from timetier.actors.temporary import running_cluster
-from timetier.cluster.config.model import Config, load_config
+from timetier.cluster.model.config.model import Config, load_config
 
 from ..harness.command import progress
 from ..harness.prefill import fill_engine

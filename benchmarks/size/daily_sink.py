@@ -17,19 +17,19 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import Config, load_config
-from timetier.cluster.connection.sink_run import tables_to_sink
-from timetier.cluster.identity.folder_identity import open_identity
-from timetier.cluster.keys import bucket_of, item_key, priority, timeline_key
-from timetier.cluster.messages import PUT
-from timetier.cluster.replica.state import rows
-from timetier.cluster.replica.state.trim_queue import SWEPT_KEY
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.sink.script import sink
-from timetier.cluster.sink.settings import settings_of
-from timetier.cluster.sink.storage_calls import strong_links, tables_in_use
-from timetier.cluster.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.infra.folders.folder_identity import open_identity
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.model.config.model import Config, load_config
+from timetier.cluster.model.keys import bucket_of, item_key, priority, timeline_key
+from timetier.cluster.model.messages import PUT
+from timetier.cluster.nodes.replica.state import rows
+from timetier.cluster.nodes.replica.state.trim_queue import SWEPT_KEY
+from timetier.cluster.nodes.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.operations.sink.script import sink
+from timetier.cluster.operations.sink.settings import settings_of
+from timetier.cluster.operations.sink.storage_calls import strong_links, tables_in_use
+from timetier.cluster.operations.sink_job.sink_run import tables_to_sink
 
 from ..harness.nodes import NodeProcesses, open_store
 from ..harness.posts import post
@@ -42,7 +42,7 @@ _BUCKETS, _OWNERS_A_BUCKET, _PER_OWNER, _VALUE_BYTES = 64, 1_250, 25, 100
 _DAY_S = 86_400
 _DAY_US = _DAY_S * 1_000_000
 _START_US = 655 * 30 * _DAY_US  # of a window
-_HAS_TURNS = find_spec("timetier.cluster.sink.turns") is not None
+_HAS_TURNS = find_spec("timetier.cluster.operations.sink.turns") is not None
 # The days of the window that become old. Turns take a week to spread; both lists put two rounds of erasure in `_WEEK`.
 _BEFORE, _WEEK = range(5, 13) if _HAS_TURNS else (9, 12), range(13, 20)
 _LOG_KEEP_S, _POLL_S, _WAIT_S = 1.0, 0.2, 600.0
@@ -101,7 +101,7 @@ class _Week:
         tasks = tables_to_sink(view.routing.topology, names, None, False, now_us, config.sink.max_wait)
         options: dict[str, Any] = {"settings": self._settings, "erase_within_s": config.erase_within}
         if _HAS_TURNS:
-            from timetier.cluster.sink.turns import Cadence
+            from timetier.cluster.operations.sink.turns import Cadence
 
             options["cadence"] = Cadence(_DAY_S, config.sink.max_wait)
         report = await drive(sink(view, tasks, run=f"day-{day}", now_us=now_us, **options), carrier)

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pyarrow.parquet
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.table import access_to
-from timetier.cluster.datasets.dataset import DatasetColumns
-from timetier.cluster.datasets.whole_table import Selection, TableScan
+from timetier.cluster.access.datasets.dataset import DatasetColumns
+from timetier.cluster.access.datasets.whole_table import Selection, TableScan
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.api.client.table import access_to
 from timetier.jobs.export import FORMATS, ExportFile, Tally
 
 from ..harness.nodes import topology_in

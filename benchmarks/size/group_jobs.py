@@ -30,11 +30,11 @@ from typing import Any
 
 import timetier
 from timetier.actors.temporary import running_cluster
-from timetier.cluster.config.model import Config
-from timetier.cluster.identity.folder_identity import open_identity
-from timetier.cluster.keys import timeline_key
-from timetier.cluster.placement.routing import Routing
-from timetier.cluster.storage.data_folder import ENGINE_FOLDER
+from timetier.cluster.infra.folders.folder_identity import open_identity
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.keys import timeline_key
+from timetier.cluster.model.placement.routing import Routing
+from timetier.cluster.nodes.storage.data_folder import ENGINE_FOLDER
 from timetier.jobs.commands.common import table_of
 
 from ..bad_disk.relay import Link

@@ -14,14 +14,14 @@ from typing import Any, cast
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
-from timetier.cluster.carriers.direct import DirectCarrier, DirectServer, host_id
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.sync_store import Store, Table, mark_reads_as_own
-from timetier.cluster.config.model import Config
-from timetier.cluster.messages import Message, Ping
-from timetier.cluster.service import answer_ping
-from timetier.cluster.support.garbage_collector import collect_rarely
-from timetier.cluster.support.process_usage import LoopLoad
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.api.client.sync_store import Store, Table, mark_reads_as_own
+from timetier.cluster.base.support.garbage_collector import collect_rarely
+from timetier.cluster.base.support.process_usage import LoopLoad
+from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer, host_id
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.messages import Message, Ping
+from timetier.cluster.nodes.service import answer_ping
 from timetier.jobs.loading.load import load_file
 from timetier.jobs.loading.options import TimeOptions
 from timetier.jobs.loading.rows import Columns

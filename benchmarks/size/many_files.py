@@ -13,8 +13,8 @@ from contextlib import closing
 from itertools import cycle
 from pathlib import Path
 
-from timetier.cluster.storage.rocksdb.engine import RocksEngine
-from timetier.cluster.storage.rocksdb.garbage import KeyRange
+from timetier.cluster.nodes.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.nodes.storage.rocksdb.garbage import KeyRange
 
 _FILES_A_GIB = 16
 _ROWS, _ROW_BYTES = 570_000, 90  # of a file of 64 MiB

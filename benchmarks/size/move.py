@@ -9,17 +9,17 @@ from pathlib import Path
 from typing import Any
 
 from msgspec import structs
-from timetier.cluster.carriers.direct import DirectCarrier, DirectServer, host_id
-from timetier.cluster.config.model import Config
-from timetier.cluster.keys import timeline_key
-from timetier.cluster.messages import Message, Ping
-from timetier.cluster.placement.rebalancing import Rebalancing
-from timetier.cluster.placement.topology import Topology
-from timetier.cluster.scaling.mover import Mover
-from timetier.cluster.scaling.placement_log import change, to_groups
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.service import answer_ping
-from timetier.cluster.support.process_usage import LoopLoad
+from timetier.cluster.base.support.process_usage import LoopLoad
+from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer, host_id
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.keys import timeline_key
+from timetier.cluster.model.messages import Message, Ping
+from timetier.cluster.model.placement.rebalancing import Rebalancing
+from timetier.cluster.model.placement.topology import Topology
+from timetier.cluster.nodes.service import answer_ping
+from timetier.cluster.operations.scaling.mover import Mover
+from timetier.cluster.operations.scaling.placement_log import change, to_groups
 
 from ..disk.shape import TABLE, History
 from ..harness.nodes import SECRET, make_service, open_store, topology_in

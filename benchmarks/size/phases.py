@@ -23,9 +23,9 @@ from pathlib import Path
 
 from timetier.actors.client.connection import connect_async
 from timetier.actors.temporary import running_cluster
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import Config, load_config
-from timetier.cluster.sink.settings import settings_of
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.model.config.model import Config, load_config
+from timetier.cluster.operations.sink.settings import settings_of
 from timetier.jobs.bench.data import Dataset
 from timetier.jobs.bench.run import TimeTierSubject
 from timetier.jobs.bench.workloads import WORKLOADS, Bench

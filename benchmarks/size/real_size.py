@@ -26,9 +26,9 @@ import pyarrow.parquet as pq
 import timetier
 from timetier.actors.client.connection import connect_async
 from timetier.actors.temporary import running_cluster
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import load_config
-from timetier.cluster.sink.settings import settings_of
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.model.config.model import load_config
+from timetier.cluster.operations.sink.settings import settings_of
 
 from ..harness.command import progress
 from ..harness.nodes import with_one_replica

@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import load_config
-from timetier.cluster.identity.folder_identity import open_identity
-from timetier.cluster.messages import ScrubNow
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.infra.folders.folder_identity import open_identity
+from timetier.cluster.model.config.model import load_config
+from timetier.cluster.model.messages import ScrubNow
 
 from ..disk.shape import TABLE, History
 from ..harness.nodes import NodeProcesses, open_store, topology_in

@@ -15,9 +15,9 @@ import time
 from pathlib import Path
 
 import numpy as np
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import load_config
-from timetier.cluster.messages import ScrubNow
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.model.config.model import load_config
+from timetier.cluster.model.messages import ScrubNow
 from timetier.jobs.bench.mix import Mix
 from timetier.jobs.bench.run import TimeTierSubject
 from timetier.jobs.bench.workloads import WORKLOADS, CountedCalls, step_call, time_calls

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import cache, partial
 
-from timetier.cluster.backup import restore
-from timetier.cluster.backup.order import BackupSettings
-from timetier.cluster.backup.restore_calls import RestoreSettings
-from timetier.cluster.datasets import whole_table
+from timetier.cluster.access.datasets import whole_table
+from timetier.cluster.operations.backup.restore import restore
+from timetier.cluster.operations.backup.restore.restore_calls import RestoreSettings
+from timetier.cluster.operations.backup.take.order import BackupSettings
 from timetier.jobs import backup
 
 

@@ -25,12 +25,12 @@ from ..harness.processes import machine_cpu_seconds
 from .small_messages import divide_messages
 
 _MODULES = (
-    "cluster.backup.restore",
-    "cluster.backup.check",
+    "cluster.operations.backup.restore.restore",
+    "cluster.operations.backup.upkeep.check",
     "jobs.backup",
     "jobs.export",
-    "cluster.datasets.whole_table",
-    "cluster.admin.verify",
+    "cluster.access.datasets.whole_table",
+    "cluster.operations.admin.verify",
 )
 _WORKERS = 4
 
@@ -58,9 +58,9 @@ async def _start_workers(namespace: str, divisor: int) -> None:
     """Have Ray start the processes of tasks, which a real job does once in hours."""
     async with await connect_async(namespace=namespace) as store:
         if hasattr(store, "runner") and store.view.has_several_groups:
-            from timetier.cluster.backup.cold_copies import find_files
-            from timetier.cluster.scripting.shares import Share
-            from timetier.cluster.sink.settings import SinkSettings
+            from timetier.cluster.infra.scripting.shares import Share
+            from timetier.cluster.operations.backup.take.cold_copies import find_files
+            from timetier.cluster.operations.sink.settings import SinkSettings
 
             needs: list[Any] = [*_import_all(), partial(divide_messages, divisor)]
             needs.append(partial(time.sleep, 3.0))  # so that each gets a worker of its own

@@ -7,9 +7,9 @@ from pathlib import Path
 
 from timetier.actors.control import launch
 from timetier.actors.lifecycle.actor_calls import current_topology
-from timetier.cluster.config.model import load_config
-from timetier.cluster.identity.folder_identity import open_identity
-from timetier.cluster.storage.data_folder import ENGINE_FOLDER
+from timetier.cluster.infra.folders.folder_identity import open_identity
+from timetier.cluster.model.config.model import load_config
+from timetier.cluster.nodes.storage.data_folder import ENGINE_FOLDER
 
 from ..harness.prefill import link_engine
 

@@ -19,8 +19,8 @@ from typing import Any, Protocol
 import numpy as np
 from timetier.actors.client.connection import connect_async
 from timetier.actors.runtime.ray_session import connect_ray
-from timetier.cluster.config.model import load_config
-from timetier.cluster.connection.cluster_store import ClusterStore
+from timetier.cluster.api.connection.cluster_store import ClusterStore
+from timetier.cluster.model.config.model import load_config
 from timetier.jobs.bench.data import Dataset
 from timetier.jobs.bench.report import merging, storage_counters
 from timetier.jobs.bench.run import TimeTierSubject
@@ -123,7 +123,7 @@ class TimeTierClient:
 
 async def _sink(table: str, before: int) -> None:
     from timetier.actors.router.sink_jobs import SinkOptions  # imports Ray, which is connected by now
-    from timetier.cluster.status.job_states import SUCCEEDED
+    from timetier.cluster.base.status.job_states import SUCCEEDED
 
     options = SinkOptions(before=before, by_event_time=True, table=table)
     found = await follow_sink(NAMESPACE, options, lambda done, total: None)

@@ -25,7 +25,9 @@ _IMAGES = (".png", ".svg")
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Add the dashboard's icon, and all files outside `docs/` that can be reached by links."""
-    files.append(File.generated(config, "icon.svg", abs_src_path=str(ROOT / "cluster/dashboard/static/icon.svg")))
+    files.append(
+        File.generated(config, "icon.svg", abs_src_path=str(ROOT / "cluster/operations/dashboard/static/icon.svg"))
+    )
     unread = [DOCS / file.src_uri for file in files.documentation_pages()]
     while unread:
         source = unread.pop()

@@ -7,8 +7,8 @@ import statistics
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from ...cluster.node_names import tier_of
-from ...cluster.status.nodes import NodeStatus
+from ...cluster.base.node_names import tier_of
+from ...cluster.base.status.nodes import NodeStatus
 from .workloads import Timing
 
 MICROSECONDS = 1e6

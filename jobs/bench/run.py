@@ -15,11 +15,11 @@ from typing import Any
 
 import numpy as np
 
-from ...cluster.client.store import AsyncStore
-from ...cluster.client.table import AsyncTable
+from ...cluster.access.requests.pages import Page
+from ...cluster.api.client.store import AsyncStore
+from ...cluster.api.client.table import AsyncTable
 from ...cluster.errors import TimeTierError, Unavailable
-from ...cluster.timelines.packed_items import Item
-from ...cluster.transport.pages import Page
+from ...cluster.model.timelines.packed_items import Item
 from .data import PER_OWNER, Dataset, Key, Write
 from .report import figures, merging, sample, storage_counters
 from .workloads import WORKLOADS, Bench, Timing, Workload, check, check_pages, load

@@ -14,10 +14,10 @@ from ...cluster.errors import InvalidRequest, TimeTierError
 from .common import ClusterOptions, cluster_options, note, one_line, show, with_store
 
 if TYPE_CHECKING:
-    from ...cluster.connection.cluster_store import ClusterStore
-    from ...cluster.scripting.effects import Script
-    from ...cluster.scripting.view import View
-    from ...cluster.sink.settings import SinkSettings
+    from ...cluster.api.connection.cluster_store import ClusterStore
+    from ...cluster.infra.scripting.effects import Script
+    from ...cluster.infra.scripting.view import View
+    from ...cluster.operations.sink.settings import SinkSettings
 
 
 @click.command()
@@ -34,7 +34,7 @@ def adopt(yes: bool, cluster: ClusterOptions) -> None:
     if cluster.as_json and not yes:
         raise click.UsageError("--json requires --yes")
     cluster.enter()
-    from ...cluster.sink.ownership import NotOwner, check_prefix, claim_prefix
+    from ...cluster.operations.sink.ownership import NotOwner, check_prefix, claim_prefix
 
     try:
         url = with_store(cluster.namespace, lambda store: _run(store, check_prefix))
@@ -61,8 +61,8 @@ async def _run(
     store: ClusterStore, script: Callable[[View, SinkSettings, int], Script[object]], agreed: str = ""
 ) -> str:
     """Run a script on the prefix that gets new blocks, and return its URL. `agreed`: the URL that it must have."""
-    from ...cluster.scripting.drive import drive
-    from ...cluster.sink.settings import SinkSettings
+    from ...cluster.infra.scripting.drive import drive
+    from ...cluster.operations.sink.settings import SinkSettings
 
     topology = store.view.routing.topology
     if topology.goal_prefix is None:

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...cluster.support import formatting
+from ...cluster.base.support import formatting
 from .common import ClusterOptions, cluster_options, note, show, table_option
 from .data import bounds_of, cell
 
 if TYPE_CHECKING:
-    from ...cluster.client.aggregates.results import Period
-    from ...cluster.placement.topology import TablePolicy
+    from ...cluster.api.client.aggregates.results import Period
+    from ...cluster.model.placement.topology import TablePolicy
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -45,9 +45,9 @@ def aggregate(
     After a heading, each line has an owner, the start of a period, its number of items, and the figures of each field,
     separated by tabs. Periods without items are left out. Names are escaped as in `timetier timeline`.
     """
-    from ...cluster.client.aggregates.query import zone_named
-    from ...cluster.client.aggregates.results import FieldSummary
-    from ...cluster.keys import owner_bytes
+    from ...cluster.api.client.aggregates.query import zone_named
+    from ...cluster.api.client.aggregates.results import FieldSummary
+    from ...cluster.model.keys import owner_bytes
 
     with cluster.open() as store:
         opened = store.table(table, bad_values="return" if count_bad else "raise")
@@ -68,7 +68,7 @@ def aggregate(
 
 
 def _fields(period: Period) -> dict[str, Any]:
-    from ...cluster.keys import owner_bytes
+    from ...cluster.model.keys import owner_bytes
 
     summaries = {field: summary.for_json() for field, summary in period.fields.items()}
     owner = formatting.text_fields("owner", owner_bytes(period.owner))

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ...cluster.base.support import formatting
 from ...cluster.errors import InvalidRequest
-from ...cluster.support import formatting
 from .common import ClusterOptions, absolute_uri, cluster_options, one_line, show, table_of, with_store
 
 if TYPE_CHECKING:
-    from ...cluster.backup.contents import ListedBackup
-    from ...cluster.connection.cluster_store import ClusterStore
+    from ...cluster.api.connection.cluster_store import ClusterStore
+    from ...cluster.operations.backup.upkeep.contents import ListedBackup
 
 
 @click.command("list")
@@ -25,8 +25,8 @@ def list_command(uri: str | None, cluster: ClusterOptions) -> None:
     URI is the folder that holds the backups; it needs no cluster. Default: the configured backup.uri. A backup is
     `complete` (in JSON: `whole`) if all its files are there; `timetier backup --verify` also reads them.
     """
-    from ...cluster.backup.contents import list_backups
-    from ...cluster.backup.target import Target
+    from ...cluster.operations.backup.archive.target import Target
+    from ...cluster.operations.backup.upkeep.contents import list_backups
 
     if uri is None:
         cluster.reach()
@@ -43,7 +43,7 @@ async def _configured_uri(store: ClusterStore) -> str | None:
 
 
 def _text(found: list[ListedBackup]) -> str:
-    from ...cluster.backup.contents import WHOLE
+    from ...cluster.operations.backup.upkeep.contents import WHOLE
 
     headings = ["backup", "began", "state", "size", "cold files", "cluster", "tables"]
     rows = [

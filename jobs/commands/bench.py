@@ -71,7 +71,7 @@ def bench(
 
 async def _run(address: str | None, namespace: str, table: str, options: BenchOptions) -> dict[str, Any]:
     from ... import connect_async
-    from ...cluster.client.sync_store import mark_reads_as_own
+    from ...cluster.api.client.sync_store import mark_reads_as_own
     from ..bench.run import run_bench
 
     async with await connect_async(address, namespace=namespace) as store:

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...cluster.support import formatting
+from ...cluster.base.support import formatting
 from .common import ClusterOptions, cluster_options, config_option, run_async, show, tell, timeout_option
 from .expiry_question import ask, expiry_option
 
 if TYPE_CHECKING:
-    from ...cluster.config.model import Config
+    from ...cluster.model.config.model import Config
 
 
 @click.group()
@@ -31,7 +31,7 @@ def show_config(cluster: ClusterOptions) -> None:
     what `timetier scale` and `timetier tables set` have changed, and no credentials.
     """
     cluster.reach()
-    from ...cluster.config.changes import to_yaml
+    from ...cluster.model.config.changes import to_yaml
 
     found, older, silent = _shown_config(cluster)
     remarks = [f"# {_older(older)}"] if older else []
@@ -51,7 +51,7 @@ def _shown_config(cluster: ClusterOptions) -> tuple[Config, list[str], list[str]
 
 async def _local_config() -> Config:
     from ...actors.client.connection import connect_async
-    from ...cluster.config.tables import TableConfig
+    from ...cluster.model.config.tables import TableConfig
 
     async with await connect_async() as store:
         overrides = await store.router_call("set_tables")
@@ -115,7 +115,7 @@ def restart(
         cluster = cluster._replace(data_dir=Path(given.data_dir), given_namespace=namespace, folder_source=source)
     cluster.enter()
     from ...actors.control.restart import restart_cluster
-    from ...cluster.config.changes import name_keys
+    from ...cluster.model.config.changes import name_keys
 
     confirm = None if yes else partial(ask, as_json=cluster.as_json)
     found = restart_cluster(

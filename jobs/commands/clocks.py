@@ -5,11 +5,11 @@ from __future__ import annotations
 import click
 import msgspec
 
+from ...cluster.base.node_names import in_tiers
+from ...cluster.base.support import formatting
 from ...cluster.errors import Unavailable
-from ...cluster.keys import MIN_TIMESTAMP
-from ...cluster.messages import CLOCK_TOLERANCE_US, ClockReading
-from ...cluster.node_names import in_tiers
-from ...cluster.support import formatting
+from ...cluster.model.keys import MIN_TIMESTAMP
+from ...cluster.model.messages import CLOCK_TOLERANCE_US, ClockReading
 from .common import ClusterOptions, cluster_options, run_async, show
 
 
@@ -34,8 +34,8 @@ def clocks(confirm: bool, table: str | None, cluster: ClusterOptions) -> None:
 
 async def _show_clocks(cluster: ClusterOptions, confirm: bool) -> None:
     from ...actors.client.connection import connect_async
-    from ...cluster.scripting.clocks import read_clocks
-    from ...cluster.scripting.drive import drive
+    from ...cluster.infra.scripting.clocks import read_clocks
+    from ...cluster.infra.scripting.drive import drive
 
     async with await connect_async(namespace=cluster.namespace) as store:
         nodes = in_tiers(store.view.routing.topology.node_names(), "storage")
@@ -63,10 +63,10 @@ def _describe(reading: ClockReading | str) -> str:
 
 async def _reset_horizon(cluster: ClusterOptions, table: str) -> None:
     from ...actors.client.connection import connect_async
-    from ...cluster.catalog.horizon_lowering import lower_horizon
-    from ...cluster.catalog.table_drop import require_table
-    from ...cluster.keys import table_bytes
-    from ...cluster.scripting.drive import drive
+    from ...cluster.access.catalog.horizon_lowering import lower_horizon
+    from ...cluster.access.catalog.table_drop import require_table
+    from ...cluster.infra.scripting.drive import drive
+    from ...cluster.model.keys import table_bytes
 
     table_bytes(table)
     async with await connect_async(namespace=cluster.namespace) as store:

@@ -17,11 +17,11 @@ from ...actors.runtime.interrupts import signals_deferred
 from ...actors.runtime.local_ray import find_local_ray, note_ending, remark_on_copy, start_local_ray, stop_local_ray
 from ...actors.runtime.ray_session import default_data_dir, is_connected, locate_ray
 from ...actors.runtime.supervisor_lock import find_supervisor, supervisor_dismissed
-from ...cluster.connection.local_stores import is_local_folder
+from ...cluster.api.connection.local_stores import is_local_folder
+from ...cluster.base.status.cluster import MAY_END, ClusterStatus, Note
+from ...cluster.base.support import formatting
+from ...cluster.base.support.durable_file import make_folder_durably
 from ...cluster.errors import ConfigError, InvalidRequest, TimeTierError, Unavailable
-from ...cluster.status.cluster import MAY_END, ClusterStatus, Note
-from ...cluster.support import formatting
-from ...cluster.support.durable_file import make_folder_durably
 from .common import (
     NAMESPACE,
     ClusterOptions,
@@ -200,7 +200,7 @@ class _Start:
 
     def _recover(self, error: BaseException, *, is_new_ray: bool) -> bool:
         """Keep or stop what runs after a failed start. Return whether a calling supervisor goes on with it."""
-        from ...cluster.identity.folder_identity import Refused
+        from ...cluster.infra.folders.folder_identity import Refused
 
         has_ray = self.cluster.address is not None or find_local_ray(self.folder) is not None
         if isinstance(error, Unavailable) and has_ray and _has_nodes(self.namespace):
@@ -369,7 +369,7 @@ def map_command(as_json: bool) -> None:
     Shows how evenly the map spreads buckets over any number of groups, and how many buckets move needlessly when a
     group is added. Needs no cluster.
     """
-    from ...cluster.placement.static_map import load_map
+    from ...cluster.model.placement.static_map import load_map
 
     measured = load_map(131_072).measure()
     lines = [

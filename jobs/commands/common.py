@@ -30,15 +30,15 @@ from click.core import ParameterSource
 
 from ...actors.runtime.ray_session import DATA_DIR_VARIABLE, connect_ray, default_data_dir, is_connected
 from ...actors.runtime.store_choice import local_store_for
-from ...cluster.connection.local_stores import has_data, is_local_folder
+from ...cluster.api.connection.local_stores import has_data, is_local_folder
+from ...cluster.base.support import formatting
 from ...cluster.errors import ConfigError, InvalidRequest, TimeTierError
-from ...cluster.support import formatting
 from .named_store import NamedFolder, refuse_local_store, refuse_other_cluster
 
 if TYPE_CHECKING:
-    from ...cluster.client.sync_store import Store
-    from ...cluster.config.model import Config
-    from ...cluster.connection.cluster_store import ClusterStore
+    from ...cluster.api.client.sync_store import Store
+    from ...cluster.api.connection.cluster_store import ClusterStore
+    from ...cluster.model.config.model import Config
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
@@ -201,9 +201,9 @@ class ClusterOptions(NamedTuple):
 
     def load_config(self, file: Path) -> Config:
         """Read a configuration for this cluster. Raises ConfigError, also if it is that of another store."""
-        from ...cluster.config.model import load_config
-        from ...cluster.config.yaml_file import read_document
-        from ...cluster.router.state.new_policies import check_sections
+        from ...cluster.model.config.model import load_config
+        from ...cluster.model.config.yaml_file import read_document
+        from ...cluster.operations.router.state.new_policies import check_sections
 
         if self.folder_source == DATA_DIR_VARIABLE and self.data_dir is not None and has_data(self.data_dir):
             written = load_config(file)
@@ -285,7 +285,7 @@ def run_async(work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine until it ends, and return its result."""
     import asyncio
 
-    from ...cluster.support.interruption import interruptible
+    from ...cluster.base.support.interruption import interruptible
 
     return asyncio.run(interruptible(work))
 
@@ -493,7 +493,7 @@ def _run_command(command: click.Command, arguments: list[str] | None) -> int:
         note("timetier: interrupted")
         return 130
     except TimeTierError as error:
-        from ...cluster.transport.table_unit import without_advice
+        from ...cluster.access.requests.table_unit import without_advice
 
         note(f"timetier: {type(error).__name__}: {_short(one_line(without_advice(error), sys.stderr))}")
         return 1

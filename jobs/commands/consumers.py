@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
+from ...cluster.base.status.consumers import GroupLag, lag_text
+from ...cluster.base.support import formatting
 from ...cluster.errors import InvalidRequest
-from ...cluster.status.consumers import GroupLag, lag_text
-from ...cluster.support import formatting
 from .common import ClusterOptions, cluster_options, one_line, show, table_of
 
 if TYPE_CHECKING:
-    from ...cluster.consumers.group_calls import Start
-    from ...cluster.scripting.effects import Script
-    from ...cluster.scripting.view import View
+    from ...cluster.access.consumers.group_calls import Start
+    from ...cluster.infra.scripting.effects import Script
+    from ...cluster.infra.scripting.view import View
 
 T = TypeVar("T")
 
@@ -31,7 +31,7 @@ def consumers(table: str | None, cluster: ClusterOptions) -> None:
     """
     if click.get_current_context().invoked_subcommand is not None:
         return
-    from ...cluster.consumers.lag import measure_groups
+    from ...cluster.access.consumers.lag import measure_groups
 
     groups = _run(cluster, lambda view: measure_groups(view, table))
     headings = [
@@ -80,7 +80,7 @@ def retry(table: str, group: str, cluster: ClusterOptions) -> None:
 
     Use it when you have removed the cause. Their counts of failures stay.
     """
-    from ...cluster.consumers.groups import Group
+    from ...cluster.access.consumers.groups import Group
 
     owners = _run(cluster, lambda view: Group(view, table, group).retry())
     outcome = f"retries {formatting.count(owners, 'owner')} now" if owners else "has no failed owner"
@@ -100,7 +100,7 @@ def retry(table: str, group: str, cluster: ClusterOptions) -> None:
 @cluster_options
 def reset(table: str, group: str, start: Start, cluster: ClusterOptions) -> None:
     """Reset a group's positions. Its workers keep running."""
-    from ...cluster.consumers.groups import Group
+    from ...cluster.access.consumers.groups import Group
 
     _run(cluster, lambda view: Group(view, table, group).reset(start))
     begins = "with all that is there" if start == "all" else "with the next change"
@@ -117,7 +117,7 @@ def remove(table: str, group: str, cluster: ClusterOptions) -> None:
 
     Its workers get an error. One that is started afterwards creates the group again.
     """
-    from ...cluster.consumers.groups import Group
+    from ...cluster.access.consumers.groups import Group
 
     if not _run(cluster, lambda view: Group(view, table, group).remove()):
         raise InvalidRequest(f"table {table!r} has no group {group!r}: `timetier consumers` lists them")
@@ -125,7 +125,7 @@ def remove(table: str, group: str, cluster: ClusterOptions) -> None:
 
 
 def _run(cluster: ClusterOptions, script: Callable[[View], Script[T]]) -> T:
-    from ...cluster.client.sync_store import run_script
+    from ...cluster.api.client.sync_store import run_script
 
     with cluster.open() as store:
         return run_script(store, script)

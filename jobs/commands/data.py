@@ -7,8 +7,8 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
+from ...cluster.base.support import formatting
 from ...cluster.errors import Corrupt, InvalidRequest, Unavailable
-from ...cluster.support import formatting
 from ..time_argument import TIME
 from .common import (
     ClusterOptions,
@@ -23,9 +23,9 @@ from .common import (
 )
 
 if TYPE_CHECKING:
-    from ...cluster.client.sync_store import Table
-    from ...cluster.timelines.packed_items import Item
-    from ...cluster.transport.pages import Page
+    from ...cluster.access.requests.pages import Page
+    from ...cluster.api.client.sync_store import Table
+    from ...cluster.model.timelines.packed_items import Item
 
 id_option = click.option(
     "--id", "item_id", default="", help="Id that distinguishes items with the same timestamp.  [default: empty]"
@@ -63,7 +63,7 @@ def put(
     """
     if (value is None) == (source is None):
         raise click.UsageError("pass the value either as VALUE or by --file")
-    from ...cluster.keys import MAX_LARGE_VALUE_BYTES, PlainId
+    from ...cluster.model.keys import MAX_LARGE_VALUE_BYTES, PlainId
 
     data = os.fsencode(value) if value is not None else source.read(MAX_LARGE_VALUE_BYTES + 1) if source else b""
     with cluster.open() as store:
@@ -177,7 +177,7 @@ def delete(
 
     Says how many items were there just before, and prints the new version of the timeline. Finding nothing is no error.
     """
-    from ...cluster.client.owner_erasure import if_quick
+    from ...cluster.api.client.owner_erasure import if_quick
 
     is_span = any(option is not None for option in (since, after, before, keep_last))
     if [timestamp is not None, everything, is_span].count(True) != 1 or (timestamp is None and item_id):
@@ -247,7 +247,7 @@ def cell(value: bytes) -> str:
 
 def bounds_of(opened: Table, **given: str | None) -> dict[str, Any]:
     """Parse the options that bound a span. Raises InvalidRequest."""
-    from ...cluster.client.table import unit_of
+    from ...cluster.api.client.table import unit_of
 
     bounds = {name: _bound(text) for name, text in given.items()}
     unit_of(opened.asynchronous).check_no_dates(**bounds)
@@ -266,7 +266,7 @@ def _bound(before: str | None) -> str | int | None:
 
 
 def _rest(opened: Table, owner: bytes, page: Page) -> Page:
-    from ...cluster.transport.pages import Page
+    from ...cluster.access.requests.pages import Page
 
     items = list(page.items)
     while page.next is not None:

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING
 import click
 
 from ...actors.runtime.ray_session import DATA_DIR_VARIABLE, default_data_dir
-from ...cluster.connection.local_stores import find_local_store, has_data, noted_in
+from ...cluster.api.connection.local_stores import find_local_store, has_data, noted_in
 from .common import config_option, json_option, one_line, results, run_async, show
 from .expiry_question import ask, expiry_option
 
 if TYPE_CHECKING:
-    from ...cluster.router.expiry_guard import Confirm, SoonerExpiry
+    from ...cluster.operations.router.expiry_guard import Confirm, SoonerExpiry
     from ...local_store.store import AsyncLocalStore
 
 

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, TypedDict
 
 import click
 
+from ...cluster.base.status.cold import DiskStatus, RebuildStatus
+from ...cluster.base.status.nodes import NodeStatus
 from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
-from ...cluster.status.cold import DiskStatus, RebuildStatus
-from ...cluster.status.nodes import NodeStatus
 from .common import ClusterOptions, cluster_options, note, one_line, progress, show, table_of, with_store
 
 if TYPE_CHECKING:
-    from ...cluster.connection.cluster_store import ClusterStore
-    from ...cluster.messages import Message
+    from ...cluster.api.connection.cluster_store import ClusterStore
+    from ...cluster.model.messages import Message
 
 
 _POLL_S = 0.3
@@ -182,7 +182,7 @@ class Replacement:
     @property
     def failed(self) -> list[DiskStatus]:
         """Disks that were taken out of service meanwhile, other than by a restart of the node."""
-        from ...cluster.cold.disk import OPENING
+        from ...cluster.nodes.cold.disk import OPENING
 
         return [disk for disk in self.disks if disk["state"] in ("failed", "absent") and disk["reason"] != OPENING]
 
@@ -216,7 +216,7 @@ async def _replace_disks(
     """
     import asyncio
 
-    from ...cluster.messages import DiskReplace
+    from ...cluster.model.messages import DiskReplace
 
     began_s = time.monotonic()
     disks = await _disks_of(store, node)
@@ -243,7 +243,7 @@ async def _retry_disk(store: ClusterStore, node: str, ordinal: int) -> list[Disk
 
     Raises InvalidRequest, Unavailable.
     """
-    from ...cluster.messages import DiskRetry
+    from ...cluster.model.messages import DiskRetry
 
     await _ask(store, node, DiskRetry(ordinal))
     return await _disks_of(store, node)
@@ -251,8 +251,8 @@ async def _retry_disk(store: ClusterStore, node: str, ordinal: int) -> list[Disk
 
 async def _ask(store: ClusterStore, node: str, message: Message) -> Message:
     from ...actors.control.rebuild import check_cold_node
-    from ...cluster.carriers.base import CallError
-    from ...cluster.messages import DiskReplace, raise_failure
+    from ...cluster.infra.carriers.base import CallError
+    from ...cluster.model.messages import DiskReplace, raise_failure
 
     check_cold_node(store.view.routing.topology, node)
     try:
@@ -267,7 +267,7 @@ async def _ask(store: ClusterStore, node: str, message: Message) -> Message:
 
 async def _disks_of(store: ClusterStore, node: str) -> list[DiskStatus]:
     """Return the disks of a node. Raises Unavailable, with the node's reason, when it does not serve."""
-    from ...cluster.messages import Status, StatusRequest
+    from ...cluster.model.messages import Status, StatusRequest
 
     answer = await _ask(store, node, StatusRequest())
     if not isinstance(answer, Status):

@@ -8,7 +8,7 @@ from pathlib import Path
 from ...actors.runtime.endings import REBOOT, crashes_folder
 from ...actors.runtime.local_ray import last_ending, remark_on_copy
 from ...actors.runtime.supervisor_lock import find_supervisor
-from ...cluster.status.cluster import ClusterStatus, LocalHistory
+from ...cluster.base.status.cluster import ClusterStatus, LocalHistory
 
 
 def local_history(folder: Path) -> LocalHistory:

@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...cluster.base.support import formatting
 from ...cluster.errors import InvalidRequest, TimeTierError
-from ...cluster.support import formatting
 from .common import ClusterOptions, absolute_uri, cluster_options, note, one_line, progress, run_async, show, with_store
 from .sink import follow_sink
 
 if TYPE_CHECKING:
-    from ...cluster.backup.format import KnownFolder
-    from ...cluster.backup.owner_search import OwnerSearch
-    from ...cluster.config.model import Config
-    from ...cluster.connection.cluster_store import ClusterStore
+    from ...cluster.api.connection.cluster_store import ClusterStore
+    from ...cluster.model.config.model import Config
+    from ...cluster.operations.backup.archive.format import KnownFolder
+    from ...cluster.operations.backup.upkeep.owner_search import OwnerSearch
 
 _MOST_LINES = 20  # of what could not be checked in one folder
 
@@ -81,7 +81,7 @@ def erase(
 
     With --table, the owner's items in other tables stay, also in restores, and the command names those tables.
     """
-    from ...cluster.client.owner_erasure import checked_tables, delete_owner, is_numbered, needs_tables
+    from ...cluster.api.client.owner_erasure import checked_tables, delete_owner, is_numbered, needs_tables
 
     if chosen and all_tables:
         raise click.UsageError("pass --table or --all-tables, not both")
@@ -137,9 +137,9 @@ def erase(
 
 async def _find_damage(store: ClusterStore) -> tuple[str, dict[str, list[str]]]:
     """Return the loss that holds up a purge, or "", and `_Result.kept_files`."""
-    from ...cluster.admin.kept_files import find_kept_files
-    from ...cluster.admin.lasting_losses import lasting_loss
-    from ...cluster.scripting.drive import drive
+    from ...cluster.infra.scripting.drive import drive
+    from ...cluster.operations.admin.kept_files import find_kept_files
+    from ...cluster.operations.admin.lasting_losses import lasting_loss
 
     topology = store.view.routing.topology
     return await drive(lasting_loss(topology), store.carrier), await drive(find_kept_files(topology), store.carrier)
@@ -147,9 +147,9 @@ async def _find_damage(store: ClusterStore) -> tuple[str, dict[str, list[str]]]:
 
 async def _find_folders(given: str | None, store: ClusterStore) -> tuple[Config, list[KnownFolder | str]]:
     """Return the configuration, and the folders of backups: first the named ones, by their URIs."""
-    from ...cluster.backup.destinations import known_folders
-    from ...cluster.backup.erasure_folders import by_uri
-    from ...cluster.scripting.drive import drive
+    from ...cluster.infra.scripting.drive import drive
+    from ...cluster.operations.backup.archive.destinations import known_folders
+    from ...cluster.operations.backup.archive.erasure_folders import by_uri
 
     named, known = by_uri([given, store.config.backup.uri]), await drive(known_folders(store.view), store.carrier)
     return store.config, [*named.values(), *(folder for folder in known if folder.uri not in named)]
@@ -157,7 +157,7 @@ async def _find_folders(given: str | None, store: ClusterStore) -> tuple[Config,
 
 async def _find(owner: bytes, tables: list[str] | None, store: ClusterStore, **options: Any) -> _Result:
     """Count the owner's items. `options`: of `plan_erasure`."""
-    from ...cluster.client.owner_erasure import plan_erasure
+    from ...cluster.api.client.owner_erasure import plan_erasure
 
     found = await plan_erasure(store, owner, tables, **options)
     result = _Result(dict(found), tables=tables, kept=found.kept)
@@ -174,9 +174,9 @@ def _note_wait(most_s: float) -> None:
 
 async def _leave_records(given: str | None, store: ClusterStore) -> dict[str, str]:
     """Return `_Result.unrecorded`. This process may have drives and credentials that the Router lacks."""
-    from ...cluster.backup.erasure_folders import RecordFolders, by_uri
-    from ...cluster.catalog.erasure_records import OUTSIDE_S, THE_ROUTER
-    from ...cluster.client.owner_erasure import spread_erasures
+    from ...cluster.access.catalog.erasure_records import OUTSIDE_S, THE_ROUTER
+    from ...cluster.api.client.owner_erasure import spread_erasures
+    from ...cluster.operations.backup.archive.erasure_folders import RecordFolders, by_uri
 
     lacking = await spread_erasures(store)
     if not lacking and given is None:
@@ -219,9 +219,9 @@ def _purge(namespace: str, result: _Result) -> None:
 
 
 def _search(owner: bytes, tables: list[str] | None, folders: list[KnownFolder | str]) -> list[OwnerSearch]:
-    from ...cluster.backup.erasure_folders import open_folder
-    from ...cluster.backup.owner_search import OwnerSearch, search_owner
-    from ...cluster.backup.redacted_uri import RedactedUri
+    from ...cluster.operations.backup.archive.erasure_folders import open_folder
+    from ...cluster.operations.backup.archive.redacted_uri import RedactedUri
+    from ...cluster.operations.backup.upkeep.owner_search import OwnerSearch, search_owner
 
     def search(place: KnownFolder | str) -> OwnerSearch:
         try:
@@ -245,8 +245,8 @@ def _items_text(items: dict[str, int | None]) -> str:
 
 
 def _text(owner: str, result: _Result, config: Config) -> str:
-    from ...cluster.admin.kept_files import describe_kept
-    from ...cluster.catalog.erasure_records import describe_lacking
+    from ...cluster.access.catalog.erasure_records import describe_lacking
+    from ...cluster.operations.admin.kept_files import describe_kept
 
     lines = [f"deleted from {owner!r}: {_items_text(result.items)}"]
     if result.purged:

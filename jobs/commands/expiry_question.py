@@ -1,4 +1,4 @@
-"""The question of the commands that take a configuration; see `cluster/router/expiry_guard.py`."""
+"""The question of the commands that take a configuration; see `cluster/operations/router/expiry_guard.py`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ...cluster.errors import ConfigError
 from .common import note
 
 if TYPE_CHECKING:
-    from ...cluster.router.expiry_guard import SoonerExpiry
+    from ...cluster.operations.router.expiry_guard import SoonerExpiry
 
 expiry_option = click.option("--yes", is_flag=True, help="Don't ask if a table with data would expire sooner.")
 

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...cluster.support import formatting
+from ...cluster.base.support import formatting
 from ..time_argument import TIME
 from .common import ClusterOptions, bytes_text, cluster_options, one_line, show, table_of
 
 if TYPE_CHECKING:
-    from ...cluster.admin.explanation import BlockView, Explanation, ItemView, LinkView, SinkOutlook
+    from ...cluster.access.explain.explanation import BlockView, Explanation, ItemView, LinkView, SinkOutlook
 
 
 _SHOWN_WINDOWS = 20
@@ -70,7 +70,7 @@ def explanation_text(found: Explanation) -> str:
 
 
 def _head(found: Explanation) -> str:
-    from ...cluster.client.lookalikes import escaped_owner
+    from ...cluster.api.client.lookalikes import escaped_owner
 
     proof = "proven by a majority" if found.proven else "not proven: no majority reports the same"
     lines = [

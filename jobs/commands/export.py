@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...cluster.support import formatting
+from ...cluster.base.support import formatting
 from ..time_argument import TIME
 from .common import ClusterOptions, cluster_options, note, progress, results, show, warn
 
 if TYPE_CHECKING:
-    from ...cluster.client.sync_store import Table
-    from ...cluster.datasets.whole_table import Selection
+    from ...cluster.access.datasets.whole_table import Selection
+    from ...cluster.api.client.sync_store import Table
 
 _ATTEMPTS = 3  # if tasks are killed
 _ENDINGS = {".parquet": "parquet", ".jsonl": "jsonl", ".ndjson": "jsonl", ".csv": "csv"}
@@ -73,11 +73,11 @@ def export(
         raise click.UsageError("--json needs a file as URI: with - standard output has the items")
     if uri == "-" and given_format == "parquet" and results().isatty():
         raise click.UsageError("Parquet is not for a terminal: pass a file as URI, or redirect the output")
-    from ...cluster.catalog.table_drop import require_table
-    from ...cluster.client.table import access_to
-    from ...cluster.connection.cluster_store import ClusterStore
-    from ...cluster.scripting.drive import drive
-    from ...cluster.scripting.shares import Connection, Runner, TaskLost
+    from ...cluster.access.catalog.table_drop import require_table
+    from ...cluster.api.client.table import access_to
+    from ...cluster.api.connection.cluster_store import ClusterStore
+    from ...cluster.infra.scripting.drive import drive
+    from ...cluster.infra.scripting.shares import Connection, Runner, TaskLost
     from ..export import FORMATS, ExportFile, Tally
     from ..export_increments import next_written_since, read_group_clocks, why_early, written_span
     from ..export_shares import ExportOrder, exported_pieces
@@ -137,11 +137,11 @@ def export(
 
 def _selection(table: Table, owners: tuple[str, ...], *bounds: int | str | None) -> Selection:
     """Return what the options select. The `bounds` since, after and before mean what they do in a read."""
-    from ...cluster.client.bounds import lies_outside, span_to_read
-    from ...cluster.client.table import unit_of
-    from ...cluster.datasets.whole_table import Selection
-    from ...cluster.keys import owner_bytes
-    from ...cluster.timelines.deleted_spans import DeletedSpan
+    from ...cluster.access.datasets.whole_table import Selection
+    from ...cluster.api.client.bounds import lies_outside, span_to_read
+    from ...cluster.api.client.table import unit_of
+    from ...cluster.model.keys import owner_bytes
+    from ...cluster.model.timelines.deleted_spans import DeletedSpan
 
     unit = unit_of(table.asynchronous)
     low, high = span_to_read(unit, *bounds)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from ...cluster.support import formatting
+from ...cluster.base.support import formatting
 from .common import ClusterOptions, cluster_options, note, results, show
 
 
@@ -20,12 +20,12 @@ def files(table: str, parts: bool, cluster: ClusterOptions) -> None:
     stays for sink.orphan_grace after the sink has replaced it; erasure may shorten that. The list is complete only if
     the exit status is 0. In the place of a large value a block has a head, which names its parts.
     """
-    from ...cluster.carriers.connection import host_id
-    from ...cluster.client.table import access_to
-    from ...cluster.datasets.listing import list_blocks
-    from ...cluster.datasets.overlays import OverlaySettings, parts_of
-    from ...cluster.keys import parts_table
-    from ...cluster.scripting.drive import drive
+    from ...cluster.access.datasets.listing import list_blocks
+    from ...cluster.access.datasets.overlays import OverlaySettings, parts_of
+    from ...cluster.api.client.table import access_to
+    from ...cluster.infra.carriers.connection import host_id
+    from ...cluster.infra.scripting.drive import drive
+    from ...cluster.model.keys import parts_table
 
     blocks = size = outdated = 0
     with cluster.open() as store:

@@ -7,7 +7,7 @@ import msgspec
 from ...actors.client.connection import connect_async
 from ...actors.monitoring.alarms import alarms_of, state_of
 from ...actors.monitoring.availability import outages_of
-from ...cluster.status.cluster import ClusterStatus
+from ...cluster.base.status.cluster import ClusterStatus
 
 _PATIENCE_S = 10.0
 _ADVISED_KINDS = frozenset({"sink", "erasure", "consumer"})  # the advice of the others needs replicas, or Ray

@@ -12,11 +12,11 @@ import click
 
 from ...actors.runtime.local_ray import find_local_ray
 from ...actors.runtime.ray_session import default_data_dir
-from ...cluster.connection.local_stores import is_local_folder
+from ...cluster.api.connection.local_stores import is_local_folder
+from ...cluster.base.support.iso_times import EXAMPLES, iso_ns
 from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
-from ...cluster.logs.lines import FOLDER, LEVELS, Event
-from ...cluster.logs.reader import Merger, Query, read_folder
-from ...cluster.support.iso_times import EXAMPLES, iso_ns
+from ...cluster.operations.logs.lines import FOLDER, LEVELS, Event
+from ...cluster.operations.logs.reader import Merger, Query, read_folder
 from .common import ClusterOptions, cluster_options, note, show
 
 _LINES = 100
@@ -30,7 +30,7 @@ _Read = Callable[[], tuple[list[Event], dict[str, str]]]
 
 def _since(text: str) -> int:
     """Parse a duration before now, or an ISO date or time, into microseconds since 1970."""
-    from ...cluster.support.durations import parse_duration
+    from ...cluster.base.support.durations import parse_duration
 
     with contextlib.suppress(ValueError, OverflowError):
         return round((time.time() - parse_duration(text)) * 1e6)
@@ -108,8 +108,8 @@ def _source(cluster: ClusterOptions, merger: Merger) -> tuple[Path, _Read]:
 def _through_ray(namespace: str, folder: Path, merger: Merger) -> tuple[Path, _Read]:
     from ...actors.lifecycle.actor_calls import call_actor, find_actor
     from ...actors.monitoring.logs import ClusterLogs
-    from ...cluster.config.model import Config
-    from ...cluster.node_names import ROUTER
+    from ...cluster.base.node_names import ROUTER
+    from ...cluster.model.config.model import Config
     from ...cluster.version import check_version
 
     try:

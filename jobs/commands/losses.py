@@ -1,6 +1,6 @@
 """`timetier repair --accept-loss`: the timelines that damaged blocks have left with too few good copies.
 
-It accepts their loss (`cluster/admin/losses.py`), mends what depends on them (`cluster/backup/dependents.py`), and then
+It accepts their loss (`cluster/operations/admin/losses.py`), mends what depends on them (`cluster/operations/backup/salvage/dependents.py`), and then
 has the nodes forget them. So the next run finishes one that has failed or was killed.
 """
 
@@ -10,15 +10,15 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from ...cluster.keys import main_table, owner_text, split_timeline
-from ...cluster.support.formatting import count, text_fields
+from ...cluster.base.support.formatting import count, text_fields
+from ...cluster.model.keys import main_table, owner_text, split_timeline
 from .common import ClusterOptions, one_line, show, with_store
 
 if TYPE_CHECKING:
-    from ...cluster.admin.losses import LossReport
-    from ...cluster.backup.dependents import LostItem, Mending
-    from ...cluster.connection.cluster_store import ClusterStore
-    from ...cluster.messages import ItemCounts
+    from ...cluster.api.connection.cluster_store import ClusterStore
+    from ...cluster.model.messages import ItemCounts
+    from ...cluster.operations.admin.losses import LossReport
+    from ...cluster.operations.backup.salvage.dependents import LostItem, Mending
 
 _AGAIN = "run `timetier repair --accept-loss` again"
 
@@ -54,10 +54,10 @@ def accept_loss(cluster: ClusterOptions, *, dry_run: bool) -> int:
 
 
 async def _run(store: ClusterStore, cluster: ClusterOptions, *, dry_run: bool) -> _Result:
-    from ...cluster.admin.kept_files import find_kept_files
-    from ...cluster.admin.losses import find_losses, mark_mended
-    from ...cluster.backup.dependents import mend_dependents
-    from ...cluster.scripting.drive import drive
+    from ...cluster.infra.scripting.drive import drive
+    from ...cluster.operations.admin.kept_files import find_kept_files
+    from ...cluster.operations.admin.losses import find_losses, mark_mended
+    from ...cluster.operations.backup.salvage.dependents import mend_dependents
 
     topology = store.view.routing.topology
     carrier = store.carrier
@@ -118,7 +118,7 @@ def _item_json(item: LostItem) -> dict[str, Any]:
 
 
 def _result_lines(result: _Result) -> list[str]:
-    from ...cluster.admin.kept_files import describe_kept
+    from ...cluster.operations.admin.kept_files import describe_kept
 
     mending = result.mending
     lines = [text] if (text := _report_text(result.report, dry_run=result.is_dry)) else []
@@ -196,8 +196,8 @@ def _timeline_lines(keys: Iterable[bytes]) -> list[str]:
 
 
 def _timeline_text(key: bytes) -> str:
-    from ...cluster.consumers.positions import STATE_TABLE
-    from ...cluster.timelines.internal import kind_of
+    from ...cluster.access.consumers.positions import STATE_TABLE
+    from ...cluster.model.timelines.internal import kind_of
 
     bucket, table, owner = split_timeline(key)
     if not table:

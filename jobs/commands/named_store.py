@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from ...actors.runtime.local_ray import find_local_ray
 from ...actors.runtime.ray_session import DATA_DIR_VARIABLE, address_of_ray, locate_ray
-from ...cluster.connection.local_stores import NAMESPACE, has_data, is_local_folder
+from ...cluster.api.connection.local_stores import NAMESPACE, has_data, is_local_folder
 from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
 
 if TYPE_CHECKING:
-    from ...cluster.router.state.file import StoredState
+    from ...cluster.operations.router.state.file import StoredState
 
 _ROUTER_S = 10.0
 
@@ -75,8 +75,8 @@ def refuse_other_cluster(named: NamedFolder) -> None:
 def _why_not_its_folder(named: NamedFolder, state: StoredState | None) -> str:
     from ...actors.client.without_ray import saved_topology
     from ...actors.lifecycle.actor_calls import call_actor, current_topology, find_actor, running_actors
-    from ...cluster.config.model import Config
-    from ...cluster.node_names import ROUTER
+    from ...cluster.base.node_names import ROUTER
+    from ...cluster.model.config.model import Config
 
     def is_folder_of(config: str) -> bool:
         return Path(Config.of_running_cluster(config).data_dir).resolve() == named.folder.resolve()
@@ -122,7 +122,7 @@ def _is_ray_of_folder(named: NamedFolder) -> bool:
 
 
 def _state(folder: Path) -> StoredState | None:
-    from ...cluster.router.state.file import read_state, state_path
+    from ...cluster.operations.router.state.file import read_state, state_path
 
     try:
         return read_state(state_path(folder))

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...cluster.support import formatting
+from ...cluster.base.support import formatting
 from .common import ClusterOptions, bytes_text, cluster_options, note, one_line, show
 
 if TYPE_CHECKING:
-    from ...cluster.catalog.owner_pages import OwnerFacts
+    from ...cluster.access.catalog.owner_pages import OwnerFacts
 
 _PAGE_OWNERS = 1_000
 

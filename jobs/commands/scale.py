@@ -7,10 +7,10 @@ from functools import partial
 
 import click
 
-from ...cluster.cold_placement import ObjectPrefix, checked_endpoint, checked_region, prefix_at
+from ...cluster.base.status.scaling import ActorChanges, BlockMoveStatus, BucketMoveStatus
+from ...cluster.base.support import formatting
 from ...cluster.errors import InvalidRequest
-from ...cluster.status.scaling import ActorChanges, BlockMoveStatus, BucketMoveStatus
-from ...cluster.support import formatting
+from ...cluster.model.placement.cold_placement import ObjectPrefix, checked_endpoint, checked_region, prefix_at
 from .common import ByteRate, ClusterOptions, WithSubcommands, cluster_options, one_line, progress, show, timeout_option
 
 
@@ -92,7 +92,7 @@ def scale(
         )
     if rate == 0 and has_groups:
         raise click.UsageError("--rate 0 lifts the limit of a move that is under way: pass it alone")
-    from ...cluster.placement.rebalancing import checked_rate
+    from ...cluster.model.placement.rebalancing import checked_rate
 
     mb_per_s = checked_rate(rate or 0.0)
     cluster.enter()

@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ...cluster.base.node_names import in_tiers
+from ...cluster.base.status.cold import FileChecks, ObjectStoreStatus, RepairStatus, RoundFigures, ScrubStatus
+from ...cluster.base.status.nodes import NodeStatus
 from ...cluster.errors import InvalidRequest, Unavailable
-from ...cluster.node_names import in_tiers
-from ...cluster.status.cold import FileChecks, ObjectStoreStatus, RepairStatus, RoundFigures, ScrubStatus
-from ...cluster.status.nodes import NodeStatus
 from .common import ByteRate, ClusterOptions, cluster_options, one_line, progress, show, table_of, with_store
 from .verify import check_files
 
 if TYPE_CHECKING:
-    from ...cluster.carriers.base import Carrier
-    from ...cluster.client.store import AsyncStore
+    from ...cluster.api.client.store import AsyncStore
+    from ...cluster.infra.carriers.base import Carrier
 
 
 _CALL_TIMEOUT_S = 10.0
@@ -174,8 +174,8 @@ def _scrub_state(node: NodeStatus) -> ScrubState:
 
 async def _start_rounds(carrier: Carrier, nodes: Sequence[str], mb_per_s: float) -> None:
     """Start a round on each node. Raises Unavailable when one does not respond."""
-    from ...cluster.carriers.base import CallError
-    from ...cluster.messages import Pong, ScrubNow, raise_failure
+    from ...cluster.infra.carriers.base import CallError
+    from ...cluster.model.messages import Pong, ScrubNow, raise_failure
 
     for name in nodes:
         try:

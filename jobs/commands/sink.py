@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, cast
 import click
 
 from ...actors.runtime.store_choice import await_local_store
+from ...cluster.base.status.job_states import ENDED, INTERRUPTED, SUCCEEDED
+from ...cluster.base.status.sink_runs import SinkResult, StartedRun
+from ...cluster.base.support import formatting
 from ...cluster.errors import Unavailable
-from ...cluster.status.job_states import ENDED, INTERRUPTED, SUCCEEDED
-from ...cluster.status.sink_runs import SinkResult, StartedRun
-from ...cluster.support import formatting
 from ..time_argument import TIME
 from .common import (
     ClusterOptions,
@@ -110,7 +110,7 @@ def sink(
 
 async def _check_cut_off(cluster: ClusterOptions, table: str | None, before: int) -> None:
     from ... import connect_async
-    from ...cluster.connection.sink_run import check_cut_off
+    from ...cluster.operations.sink_job.sink_run import check_cut_off
 
     async with await connect_async(cluster.address, namespace=cluster.namespace) as store:
         await check_cut_off(store, table, before)
@@ -125,9 +125,9 @@ async def follow_sink(
     to follow.
     """
     from ...actors.router.stub import RouterStub
-    from ...cluster.connection.sink_following import follow_run
-    from ...cluster.connection.socket_calls import SocketStub
-    from ...cluster.messages import KEPT_CHANGES
+    from ...cluster.api.connection.socket_calls import SocketStub
+    from ...cluster.model.messages import KEPT_CHANGES
+    from ...cluster.operations.sink_job.sink_following import follow_run
     from ...cluster.version import check_version
 
     local = await await_local_store(None, namespace)
@@ -210,7 +210,7 @@ def _moved_lines(found: SinkResult) -> list[str]:
 
 def _erasure_lines(found: SinkResult) -> list[str]:
     """Say up to when deleted values are erased, and what delays that."""
-    from ...cluster.admin.kept_files import describe_kept
+    from ...cluster.operations.admin.kept_files import describe_kept
 
     lines = [one_line(line) for line in describe_kept(found.get("kept_files", {}))]
     if found.get("purged"):

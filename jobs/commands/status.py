@@ -11,19 +11,19 @@ import click
 
 from ...actors.runtime.local_ray import find_local_ray
 from ...actors.runtime.ray_session import default_data_dir
-from ...cluster.connection.local_stores import find_local_store
+from ...cluster.api.connection.local_stores import find_local_store
+from ...cluster.base.node_names import group_of, tier_of
+from ...cluster.base.status.actors import ActorStatus
+from ...cluster.base.status.cluster import MAY_END, ClusterStatus, LocalHistory, Note, UpgradeStatus
+from ...cluster.base.status.gateways import GatewayStatus
+from ...cluster.base.status.nodes import NodeStatus
+from ...cluster.base.status.router import RouterStatus
+from ...cluster.base.status.scaling import AutoscalerStatus
+from ...cluster.base.status.sink_runs import SinkRun
+from ...cluster.base.status.summary import WORKS, has_alarm, headline, urls_of
+from ...cluster.base.status.tasks import OK, WAITING
+from ...cluster.base.support import formatting
 from ...cluster.errors import Unavailable
-from ...cluster.node_names import group_of, tier_of
-from ...cluster.status.actors import ActorStatus
-from ...cluster.status.cluster import MAY_END, ClusterStatus, LocalHistory, Note, UpgradeStatus
-from ...cluster.status.gateways import GatewayStatus
-from ...cluster.status.nodes import NodeStatus
-from ...cluster.status.router import RouterStatus
-from ...cluster.status.scaling import AutoscalerStatus
-from ...cluster.status.sink_runs import SinkRun
-from ...cluster.status.summary import WORKS, has_alarm, headline, urls_of
-from ...cluster.status.tasks import OK, WAITING
-from ...cluster.support import formatting
 from .common import ClusterOptions, as_default, cluster_options, one_line, run_async, show, table_of
 from .disk import disks_table, listed_disk
 from .endings import ending_lines, local_history, not_running_text

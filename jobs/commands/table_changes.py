@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ...cluster.base.support import formatting
 from ...cluster.errors import Unavailable
-from ...cluster.support import formatting
 from .common import ClusterOptions, bytes_text, cluster_options, note, one_line, show
 
 if TYPE_CHECKING:
-    from ...cluster.catalog.table_changes import ChangesPage
-    from ...cluster.client.sync_store import Table
+    from ...cluster.access.catalog.table_changes import ChangesPage
+    from ...cluster.api.client.sync_store import Table
 
 _WAIT_S, _RETRY_S = 60.0, 0.5
 

@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 from click.core import ParameterSource
 
-from ...cluster.keys import table_bytes
-from ...cluster.support import formatting
+from ...cluster.base.support import formatting
+from ...cluster.model.keys import table_bytes
 from .common import ClusterOptions, cluster_options, note, progress, show, table_of, with_store
 
 if TYPE_CHECKING:
-    from ...cluster.catalog.expiry_counts import ItemsOlderThan
-    from ...cluster.catalog.table_drop import DroppedTable
-    from ...cluster.catalog.table_listing import TableFacts, TableSize
-    from ...cluster.connection.cluster_store import ClusterStore
+    from ...cluster.access.catalog.expiry_counts import ItemsOlderThan
+    from ...cluster.access.catalog.table_drop import DroppedTable
+    from ...cluster.access.catalog.table_listing import TableFacts, TableSize
+    from ...cluster.api.connection.cluster_store import ClusterStore
 
 
 Policy = dict[str, Any]
@@ -124,7 +124,7 @@ def set_command(
         raise click.UsageError("--correct-unit needs --timestamp-unit")
     if retention == _NEVER:
         changes["retention"] = None
-    from ...cluster.router.state.new_policies import check_changes
+    from ...cluster.operations.router.state.new_policies import check_changes
 
     check_changes(changes)
     cluster.reach()
@@ -214,12 +214,12 @@ async def _all_tables(store: ClusterStore) -> tuple[list[TableFacts], dict[str, 
 
 async def _plan_change(store: ClusterStore, name: str, changes: Policy | None, *, correct_unit: bool) -> PolicyEdit:
     """Return what a change would do. `changes`: None to follow the configuration again. Raises InvalidRequest."""
-    from ...cluster.catalog.expiry_counts import count_expiring
-    from ...cluster.catalog.new_tables import similar_names
-    from ...cluster.catalog.table_listing import written_tables
-    from ...cluster.config.tables import TableConfig
-    from ...cluster.router.state.table_policies import stricter_limits
-    from ...cluster.scripting.drive import drive
+    from ...cluster.access.catalog.expiry_counts import count_expiring
+    from ...cluster.access.catalog.new_tables import similar_names
+    from ...cluster.access.catalog.table_listing import written_tables
+    from ...cluster.infra.scripting.drive import drive
+    from ...cluster.model.config.tables import TableConfig
+    from ...cluster.operations.router.state.table_policies import stricter_limits
 
     written = await drive(written_tables(store.view, with_emptied=True), store.carrier)
     is_empty, configured = name not in written, store.view.routing.topology.tables
@@ -236,9 +236,9 @@ async def _plan_change(store: ClusterStore, name: str, changes: Policy | None, *
 
 async def _plan_drop(store: ClusterStore, name: str) -> TableSize:
     """Return about how much a drop would delete. Raises InvalidRequest if there is no such table."""
-    from ...cluster.catalog.table_drop import require_table
-    from ...cluster.catalog.table_listing import table_size
-    from ...cluster.scripting.drive import drive
+    from ...cluster.access.catalog.table_drop import require_table
+    from ...cluster.access.catalog.table_listing import table_size
+    from ...cluster.infra.scripting.drive import drive
 
     await drive(require_table(store.view, name), store.carrier)
     return await drive(table_size(store.view, name), store.carrier)
@@ -262,7 +262,7 @@ def _source(facts: TableFacts, were_set: Container[str]) -> str:
 
 
 def _fields(facts: TableFacts, were_set: Container[str]) -> dict[str, Any]:
-    from ...cluster.config.tables import policy_fields
+    from ...cluster.model.config.tables import policy_fields
 
     return {
         "name": facts.name,
@@ -276,7 +276,7 @@ def _fields(facts: TableFacts, were_set: Container[str]) -> dict[str, Any]:
 
 
 def _row(facts: TableFacts, were_set: Container[str]) -> list[str]:
-    from ...cluster.config.tables import policy_fields
+    from ...cluster.model.config.tables import policy_fields
 
     policy = {} if facts.policy is None else policy_fields(facts.policy)
     about = "" if facts.exact else "~"

@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...cluster.support import formatting
-from ...cluster.support.formatting import money
+from ...cluster.base.support import formatting
+from ...cluster.base.support.formatting import money
 from .common import ClusterOptions, cluster_options, one_line, progress, run_async, show, table_of
 
 if TYPE_CHECKING:
-    from ...cluster.admin.costs import Costs
-    from ...cluster.admin.tiers import Survey, TableTiers
-    from ...cluster.config.model import PricesConfig
-    from ...cluster.placement.topology import Topology
+    from ...cluster.model.config.model import PricesConfig
+    from ...cluster.model.placement.topology import Topology
+    from ...cluster.operations.admin.costs import Costs
+    from ...cluster.operations.admin.tiers import Survey, TableTiers
 
 
 _BAR_CHARS = 25
@@ -71,8 +71,8 @@ async def run_tiers(
     table.
     """
     from ...actors.client.connection import connect_async
-    from ...cluster.admin.tiers import survey
-    from ...cluster.scripting.drive import drive
+    from ...cluster.infra.scripting.drive import drive
+    from ...cluster.operations.admin.tiers import survey
 
     async with await connect_async(namespace=namespace) as store:
         if table is not None:
@@ -89,7 +89,7 @@ async def run_tiers(
 
 def survey_json(survey: Survey, prices: PricesConfig, topology: Topology) -> dict[str, Any]:
     """Return the survey as one JSON object: figures by age, curves as cumulative shares, costs per month."""
-    from ...cluster.timelines.ages import BIN_NAMES
+    from ...cluster.model.timelines.ages import BIN_NAMES
 
     return {
         "asked_at_us": survey.asked_at_us,
@@ -115,7 +115,7 @@ def disks_json(survey: Survey) -> dict[str, Any]:
 
 
 def _requests_json(survey: Survey, prices: PricesConfig) -> dict[str, Any] | None:
-    from ...cluster.admin.object_requests import priced
+    from ...cluster.operations.admin.object_requests import priced
 
     found = survey.requests
     if found is None:
@@ -125,7 +125,7 @@ def _requests_json(survey: Survey, prices: PricesConfig) -> dict[str, Any] | Non
 
 def costs_json(survey: Survey, prices: PricesConfig, topology: Topology) -> dict[str, float | None]:
     """Return the costs per month."""
-    from ...cluster.admin.costs import costs_of
+    from ...cluster.operations.admin.costs import costs_of
 
     fields: dict[str, float | None] = {**_costs_json(costs_of(survey, prices, topology))}
     if not survey.is_complete:
@@ -134,7 +134,7 @@ def costs_json(survey: Survey, prices: PricesConfig, topology: Topology) -> dict
 
 
 def _table_json(tiers: TableTiers, prices: PricesConfig, topology: Topology, objects_share: float) -> dict[str, Any]:
-    from ...cluster.admin.costs import costs_of_table
+    from ...cluster.operations.admin.costs import costs_of_table
 
     figures = asdict(tiers)
     for name in ("storage_error", "cold_error"):
@@ -165,8 +165,8 @@ def survey_text(survey: Survey, prices: PricesConfig, topology: Topology) -> str
 
 
 def _table_text(tiers: TableTiers, now_us: int) -> str:
-    from ...cluster.admin.tiers import accuracy_text
-    from ...cluster.timelines.ages import BIN_NAMES
+    from ...cluster.model.timelines.ages import BIN_NAMES
+    from ...cluster.operations.admin.tiers import accuracy_text
 
     headings = ["age up to", "memory items", "bytes", "storage items", "bytes", "cold items", "raw", "encoded"]
     headings += ["reads/hour", "reads/day"]
@@ -203,7 +203,7 @@ def curves_text(data: Sequence[float], reads: Sequence[float] | None, heading: s
 
     `heading`: of the reads. None for `reads`: there were none.
     """
-    from ...cluster.timelines.ages import BIN_NAMES
+    from ...cluster.model.timelines.ages import BIN_NAMES
 
     bars = [""] * len(BIN_NAMES) if reads is None else map(_bar, reads)
     rows = [[name, _bar(share), bar] for name, share, bar in zip(BIN_NAMES, data, bars, strict=True)]
@@ -216,9 +216,9 @@ def _bar(share: float) -> str:
 
 def costs_text(survey: Survey, prices: PricesConfig, topology: Topology) -> str:
     """Format what is on the disks, what it costs, and what the cold tier saves."""
-    from ...cluster.admin.costs import cost_rows, costs_of, saving_text
-    from ...cluster.admin.disk_use import part_names
-    from ...cluster.admin.object_requests import requests_notes, requests_table
+    from ...cluster.operations.admin.costs import cost_rows, costs_of, saving_text
+    from ...cluster.operations.admin.disk_use import part_names
+    from ...cluster.operations.admin.object_requests import requests_notes, requests_table
 
     costs, currency = costs_of(survey, prices, topology), prices.currency
     parts = part_names(of_all_tables=survey.only is None)
@@ -254,7 +254,7 @@ def costs_text(survey: Survey, prices: PricesConfig, topology: Topology) -> str:
 
 def _times_text(survey: Survey) -> str:
     """Say when each figure was measured."""
-    from ...cluster.timelines.ages import AGES_S
+    from ...cluster.model.timelines.ages import AGES_S
 
     ended_us = survey.asked_at_us + survey.seconds * 1e6
     took = formatting.duration(max(1, survey.seconds))

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from ...actors.runtime.ray_session import default_data_dir
+from ...cluster.base.support import formatting
+from ...cluster.base.support.iso_times import iso_ns
 from ...cluster.errors import InvalidRequest, Unavailable
-from ...cluster.support import formatting
-from ...cluster.support.iso_times import iso_ns
 from .common import ClusterOptions, bytes_text, cluster_options, note, run_async, show, table_of
 
 if TYPE_CHECKING:
-    from ...cluster.client.store import AsyncStore
-    from ...cluster.http.gateway.rights import Rights
+    from ...cluster.api.client.store import AsyncStore
+    from ...cluster.api.http.gateway.rights import Rights
 
 T = TypeVar("T")
 
@@ -87,8 +87,8 @@ def create(
     if writes and (owner or prefix) and max_ahead is None:
         max_ahead = _MAX_AHEAD_OF_SOME_OWNERS
     max_ahead_s, max_behind_s = _bound_s("--max-ahead", max_ahead), _bound_s("--max-behind", max_behind)
-    from ...cluster.http.gateway.rights import EVERY_VERB, Rights
-    from ...cluster.http.gateway.tokens import create_token
+    from ...cluster.api.http.gateway.rights import EVERY_VERB, Rights
+    from ...cluster.api.http.gateway.tokens import create_token
 
     expires_s = _expiry(expires)
 
@@ -119,7 +119,7 @@ def list_command(without_ray: bool, cluster: ClusterOptions) -> None:
 
     Expired ones are listed until the next token is created.
     """
-    from ...cluster.http.gateway.tokens import read_tokens
+    from ...cluster.api.http.gateway.tokens import read_tokens
 
     _, tokens = _on_store(cluster, read_tokens, without_ray=without_ray)
     headings = ["name", "tables", "owners", "may", "created", "expires", "max ahead", "max behind"]
@@ -156,7 +156,7 @@ def rotate(name: str, grace: str, expires: str | None, without_ray: bool, cluste
     \b
       T=$(timetier token rotate web --grace 1d)
     """
-    from ...cluster.http.gateway.tokens import rotate_token
+    from ...cluster.api.http.gateway.tokens import rotate_token
 
     grace_s, expires_s = _grace_s(grace), _expiry(expires)
     rights, secret = _on_store(
@@ -180,7 +180,7 @@ def revoke(name: str, subject: str | None, without_ray: bool, cluster: ClusterOp
     The tokens that it has issued end with it. While Ray's head is away, run this on a machine with a storage node, and
     pass --data-dir.
     """
-    from ...cluster.http.gateway.tokens import revoke_subject, revoke_token
+    from ...cluster.api.http.gateway.tokens import revoke_subject, revoke_token
 
     if subject is None:
         _on_store(cluster, lambda store: revoke_token(store, name), without_ray=without_ray)
@@ -233,8 +233,8 @@ def _expiry(text: str | None) -> Callable[[], float | None]:
     """Check `--expires`. Returns a function for the time, since a duration counts from when the cluster is reached."""
     if text is None:
         return lambda: None
-    from ...cluster.config.fields import MAX_DURATION_S
-    from ...cluster.support.durations import parse_duration
+    from ...cluster.base.support.durations import parse_duration
+    from ...cluster.model.config.fields import MAX_DURATION_S
 
     try:
         at_ns = iso_ns(text, "expires")
@@ -248,8 +248,8 @@ def _expiry(text: str | None) -> Callable[[], float | None]:
 
 
 def _grace_s(text: str) -> float:
-    from ...cluster.config.fields import MAX_DURATION_S
-    from ...cluster.support.durations import parse_duration
+    from ...cluster.base.support.durations import parse_duration
+    from ...cluster.model.config.fields import MAX_DURATION_S
 
     try:
         grace_s = parse_duration(text)
@@ -264,8 +264,8 @@ def _bound_s(option: str, text: str | None) -> float | None:
     """Return the seconds of `--max-ahead` or `--max-behind`; None for no bound."""
     if text is None or text == _ANY:
         return None
-    from ...cluster.config.fields import MAX_DURATION_S
-    from ...cluster.support.durations import parse_duration
+    from ...cluster.base.support.durations import parse_duration
+    from ...cluster.model.config.fields import MAX_DURATION_S
 
     try:
         bound_s = parse_duration(text)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...cluster.support import formatting
+from ...cluster.base.support import formatting
 from .common import ClusterOptions, cluster_options, show, tell, timeout_option
 
 if TYPE_CHECKING:

@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
+from ...cluster.base.support.formatting import count, text_fields
 from ...cluster.errors import Unavailable
-from ...cluster.support.formatting import count, text_fields
 from . import losses
 from .common import ClusterOptions, bytes_text, cluster_options, one_line, progress, show, table_of, warn, with_store
 
 if TYPE_CHECKING:
-    from ...cluster.admin.compare import Difference
-    from ...cluster.admin.stored_files import StoredFiles
-    from ...cluster.admin.verify import VerifyReport, VerifySettings
-    from ...cluster.client.store import AsyncStore
-    from ...cluster.connection.cluster_store import ClusterStore
+    from ...cluster.api.client.store import AsyncStore
+    from ...cluster.api.connection.cluster_store import ClusterStore
+    from ...cluster.operations.admin.compare import Difference
+    from ...cluster.operations.admin.stored_files import StoredFiles
+    from ...cluster.operations.admin.verify import VerifyReport, VerifySettings
     from ..differing_items import DifferingItem, ItemCopy
 
 
@@ -128,8 +128,8 @@ def repair(
 
 
 def _repair_objects(uri: str, dry_run: bool, cluster: ClusterOptions) -> int:
-    from ...cluster.backup.object_repair import repair_objects
-    from ...cluster.backup.target import Target
+    from ...cluster.operations.backup.archive.target import Target
+    from ...cluster.operations.backup.restore.object_repair import repair_objects
 
     backups = Target.of(uri)
     report = with_store(
@@ -155,7 +155,7 @@ def _run(
     items: int = 0,
 ) -> int:
     cluster.enter()
-    from ...cluster.admin.verify import VerifySettings
+    from ...cluster.operations.admin.verify import VerifySettings
 
     is_given = click.get_current_context().get_parameter_source("timelines_per_s") is not ParameterSource.DEFAULT
     settings = VerifySettings(timelines_per_s=timelines_per_s, named=named, trusted=trusted, limits_all_groups=is_given)
@@ -183,7 +183,7 @@ async def _compare(
 
     Raises InvalidRequest when the cluster has no such table or nothing to compare.
     """
-    from ...cluster.admin.verify import verify_in_shares
+    from ...cluster.operations.admin.verify import verify_in_shares
 
     encoded = None
     if table is not None:
@@ -203,7 +203,7 @@ async def _compare(
 
 async def _find_items(store: ClusterStore, report: VerifyReport, limit: int) -> dict[int, list[DifferingItem] | str]:
     """Return the differing items, or why they are unknown, by the index of their difference."""
-    from ...cluster.scripting.drive import drive
+    from ...cluster.infra.scripting.drive import drive
     from ..differing_items import differing_items
 
     found: dict[int, list[DifferingItem] | str] = {}
@@ -219,10 +219,10 @@ async def _find_items(store: ClusterStore, report: VerifyReport, limit: int) -> 
 
 async def check_files(store: AsyncStore, table: bytes | None = None) -> StoredFiles | None:
     """Look for the linked files in the cluster's object stores; None if it has none."""
-    from ...cluster.admin.stored_files import check_stored_files
-    from ...cluster.scripting.drive import drive
-    from ...cluster.sink.settings import SinkSettings
-    from ...cluster.sink.storage_calls import strong_links
+    from ...cluster.infra.scripting.drive import drive
+    from ...cluster.operations.admin.stored_files import check_stored_files
+    from ...cluster.operations.sink.settings import SinkSettings
+    from ...cluster.operations.sink.storage_calls import strong_links
 
     if not any(placement.prefix for placement in store.view.routing.topology.placements):
         return None

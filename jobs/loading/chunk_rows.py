@@ -1,4 +1,4 @@
-"""Migration: makes one item of the rows that a large value has in an old export (`cluster/timelines/chunks.py`)."""
+"""Migration: makes one item of the rows that a large value has in an old export (`cluster/access/chunks/layout.py`)."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ...cluster.keys import MAX_ID_BYTES
-from ...cluster.large.chunk_joining import LACKS_CHUNKS, ChunkJoiner
-from ...cluster.timelines.heads import REFERENCE, REFERENCE_BYTES, is_in_chunks
+from ...cluster.access.chunks.joining import LACKS_CHUNKS, ChunkJoiner
+from ...cluster.model.keys import MAX_ID_BYTES
+from ...cluster.model.timelines.heads import REFERENCE, REFERENCE_BYTES, is_in_chunks
 from .rejects import Rejects
 from .report import shown_item
 from .rows import ItemBatch

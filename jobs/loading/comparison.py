@@ -11,12 +11,12 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol
 
-from ...cluster.catalog.owner_pages import OwnersPage
-from ...cluster.client.types import AddressLike
+from ...cluster.access.catalog.owner_pages import OwnersPage
+from ...cluster.access.requests.pages import Page
+from ...cluster.api.client.types import AddressLike
 from ...cluster.errors import TimeTierError
-from ...cluster.keys import MIN_TIMESTAMP
-from ...cluster.timelines.packed_items import Item
-from ...cluster.transport.pages import Page
+from ...cluster.model.keys import MIN_TIMESTAMP
+from ...cluster.model.timelines.packed_items import Item
 from .rows import ItemBatch
 
 ITEMS_A_PAGE = 10_000  # reading as many items costs about as much as a page of owners, which may scan all buckets

@@ -14,12 +14,12 @@ from typing import Any, Protocol, cast
 
 import numpy as np
 
-from ...cluster.client.arguments import put_requests
-from ...cluster.client.sync_store import Table
-from ...cluster.client.types import Put
+from ...cluster.access.requests.item_refusals import results_of_items
+from ...cluster.api.client.arguments import put_requests
+from ...cluster.api.client.sync_store import Table
+from ...cluster.api.client.types import Put
 from ...cluster.errors import InvalidRequest, ItemExists, TimeTierError, VersionConflict, WriteManyError
-from ...cluster.keys import MIN_TIMESTAMP
-from ...cluster.transport.item_refusals import results_of_items
+from ...cluster.model.keys import MIN_TIMESTAMP
 from .comparison import ComparedTable
 from .key_memory import KeyMemory, owner_digests
 

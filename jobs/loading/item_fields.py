@@ -22,10 +22,10 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from ...cluster.base.support.arrow_cells import Unreadable, cells_of, decoded
+from ...cluster.base.support.identifiers import identifier_bytes
 from ...cluster.errors import InvalidRequest
-from ...cluster.keys import MAX_ID_BYTES, MAX_LARGE_VALUE_BYTES, MAX_OWNER_BYTES
-from ...cluster.support.arrow_cells import Unreadable, cells_of, decoded
-from ...cluster.support.identifiers import identifier_bytes
+from ...cluster.model.keys import MAX_ID_BYTES, MAX_LARGE_VALUE_BYTES, MAX_OWNER_BYTES
 from .column_names import remark_on_wrapper
 from .json_values import WrittenNumber, encode_json
 

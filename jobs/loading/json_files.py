@@ -10,9 +10,9 @@ import json
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, BinaryIO
 
+from ...cluster.api.http.schema.surrogates import without_half_pairs
+from ...cluster.base.support.formatting import first_of
 from ...cluster.errors import InvalidRequest
-from ...cluster.http.schema.surrogates import without_half_pairs
-from ...cluster.support.formatting import first_of
 from . import messenger_texts
 from .column_names import loose, pick
 from .csv_files import CHUNK_CHARS, CHUNK_RECORDS, MAX_RECORD_CHARS

@@ -19,7 +19,7 @@ import numpy as np
 import numpy.typing as npt
 import xxhash
 
-from ...cluster.support.system_calls import reserve
+from ...cluster.base.support.system_calls import reserve
 
 _FIRST_SLOTS = 1 << 12
 MAPPED_BYTES = 16 << 20  # a column of this size or more lies in a file

@@ -24,10 +24,10 @@ from urllib.parse import quote, unquote
 import pyarrow as pa
 import pyarrow.fs
 
-from ...cluster.backup.listing import list_folder
-from ...cluster.backup.redacted_uri import RedactedUri
 from ...cluster.errors import InvalidRequest
-from ...cluster.object_stores.files import open_files
+from ...cluster.infra.object_stores.files import open_files
+from ...cluster.operations.backup.archive.listing import list_folder
+from ...cluster.operations.backup.archive.redacted_uri import RedactedUri
 from .table_formats import table_warning
 from .unpacking import keep_copy, open_member
 

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator
 import numpy as np
 from msgspec.structs import replace
 
+from ...cluster.access.requests.time_limits import TimeLimits, expiry, table_limits
 from ...cluster.errors import Rejected
-from ...cluster.keys import MAX_BATCH_ITEMS, MIN_TIMESTAMP
-from ...cluster.transport.time_limits import TimeLimits, expiry, table_limits
+from ...cluster.model.keys import MAX_BATCH_ITEMS, MIN_TIMESTAMP
 from .key_memory import Digests, KeyMemory, with_numbers
 from .rows import ItemBatch
 from .writes import LoadTable, retried, selected

@@ -10,8 +10,8 @@ from typing import Any, BinaryIO
 
 import msgspec
 
+from ...cluster.base.support.durable_file import private_opener
 from ...cluster.errors import InvalidRequest
-from ...cluster.support.durable_file import private_opener
 from .json_values import as_written_or_text
 from .options import FIXED_OWNER
 

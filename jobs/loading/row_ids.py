@@ -16,7 +16,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from ...cluster.keys import MAX_ID_BYTES
+from ...cluster.model.keys import MAX_ID_BYTES
 from .key_memory import KeyMemory, combined, key_digests, with_numbers
 from .rejects import Rejects
 from .report import shown_item

@@ -23,8 +23,8 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
+from ...cluster.base.support.arrow_cells import cell_of, cells_of, field_names, field_of
 from ...cluster.errors import InvalidRequest
-from ...cluster.support.arrow_cells import cell_of, cells_of, field_names, field_of
 from .column_names import dotted_names, meant, pick
 from .item_fields import (
     BASE64_SUFFIX,

@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from ...cluster.errors import InvalidRequest, Unavailable
-from ...cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP
+from ...cluster.model.keys import MAX_TIMESTAMP, MIN_TIMESTAMP
 from .key_memory import MAPPED_BYTES, Digests, KeyMemory
 from .report import FileNames
 from .rows import ItemBatch

@@ -18,8 +18,8 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
+from ...cluster.base.support.arrow_cells import period_starts, period_unit
 from ...cluster.errors import InvalidRequest
-from ...cluster.support.arrow_cells import period_starts, period_unit
 from .chat_files import is_chat, read_chat
 from .columnar_files import CHUNK_BYTES, CHUNK_ROWS, ParquetBatches, read_arrow
 from .csv_files import SAMPLE_CHARS, distinct, find_layout, read_csv

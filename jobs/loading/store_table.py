@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from ...cluster.client.arguments import timeline_of
-from ...cluster.client.sync_store import run_script
+from ...cluster.access.requests.current_versions import current_versions
+from ...cluster.api.client.arguments import timeline_of
+from ...cluster.api.client.sync_store import run_script
 from ...cluster.errors import Unavailable
-from ...cluster.keys import MIN_TIMESTAMP
-from ...cluster.messages import AskHorizons, Horizons
-from ...cluster.scripting.effects import Script
-from ...cluster.scripting.replicas import Query, ask_any
-from ...cluster.scripting.view import View
-from ...cluster.transport.current_versions import current_versions
+from ...cluster.infra.scripting.effects import Script
+from ...cluster.infra.scripting.replicas import Query, ask_any
+from ...cluster.infra.scripting.view import View
+from ...cluster.model.keys import MIN_TIMESTAMP
+from ...cluster.model.messages import AskHorizons, Horizons
 from .guarded_writes import TableWithGuards
 
 

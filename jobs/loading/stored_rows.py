@@ -19,8 +19,8 @@ import numpy as np
 import numpy.typing as npt
 
 from ...cluster.errors import InvalidRequest
-from ...cluster.keys import MAX_ID_BYTES, MAX_OWNER_BYTES, MAX_TIMESTAMP
-from ...cluster.timelines.packed_items import Item
+from ...cluster.model.keys import MAX_ID_BYTES, MAX_OWNER_BYTES, MAX_TIMESTAMP
+from ...cluster.model.timelines.packed_items import Item
 from .comparison import ITEMS_A_PAGE, ComparedTable, is_surely_empty
 from .item_fields import ID_SEPARATOR
 from .json_values import as_read_by_0_8

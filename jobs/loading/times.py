@@ -24,10 +24,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from ...cluster.base.support import formatting
+from ...cluster.base.support.arrow_cells import cells_of, decoded, is_text
 from ...cluster.errors import InvalidRequest
-from ...cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP
-from ...cluster.support import formatting
-from ...cluster.support.arrow_cells import cells_of, decoded, is_text
+from ...cluster.model.keys import MAX_TIMESTAMP, MIN_TIMESTAMP
 from .clock_texts import is_empty, joined, usual_form
 from .column_names import remark_on_wrapper
 from .date_order import DateOrder

@@ -22,13 +22,13 @@ from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.monitoring.status import cluster_status
 from timetier.actors.router.sink_jobs import SinkOptions, start_sink
 from timetier.actors.web.dashboard import start_dashboard
-from timetier.cluster.blocks.block import read_index
-from timetier.cluster.config.model import Config, NetworkConfig, load_config
-from timetier.cluster.router.scheduler import JobHandle
-from timetier.cluster.status.actors import SERVING_STATES
-from timetier.cluster.status.job_states import ENDED, SUCCEEDED
-from timetier.cluster.status.nodes import NodeStatus
-from timetier.cluster.status.sink_runs import SinkResult
+from timetier.cluster.base.status.actors import SERVING_STATES
+from timetier.cluster.base.status.job_states import ENDED, SUCCEEDED
+from timetier.cluster.base.status.nodes import NodeStatus
+from timetier.cluster.base.status.sink_runs import SinkResult
+from timetier.cluster.model.blocks.block import read_index
+from timetier.cluster.model.config.model import Config, NetworkConfig, load_config
+from timetier.cluster.operations.router.scheduler import JobHandle
 from timetier.jobs.commands.sink import follow_sink
 
 pytestmark = pytest.mark.full  # its tests share a cluster

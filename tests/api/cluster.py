@@ -17,15 +17,15 @@ from fakes.memory_objects import MemoryObjects
 from support.blocking_loop import BlockingLoop
 from support.client_settings import client_settings
 from support.topologies import small_topology
-from timetier.cluster.carriers.base import Handler
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import StorageConfig
+from timetier.cluster.api.client.store import AsyncStore
 from timetier.cluster.errors import TimeTierError
-from timetier.cluster.messages import BlockRead, ChosenAll, Message, PeerBatch, Status, StatusRequest
-from timetier.cluster.placement.topology import Restoring, TablePolicy, Topology
-from timetier.cluster.storage.engine_backend import EngineBackend
-from timetier.cluster.storage.rocksdb.engine import RocksEngine
-from timetier.cluster.timelines.version_bases import with_base
+from timetier.cluster.infra.carriers.base import Handler
+from timetier.cluster.model.config.model import StorageConfig
+from timetier.cluster.model.messages import BlockRead, ChosenAll, Message, PeerBatch, Status, StatusRequest
+from timetier.cluster.model.placement.topology import Restoring, TablePolicy, Topology
+from timetier.cluster.model.timelines.version_bases import with_base
+from timetier.cluster.nodes.storage.engine_backend import EngineBackend
+from timetier.cluster.nodes.storage.rocksdb.engine import RocksEngine
 
 from .model import DEFAULT_POLICY, POLICIES
 

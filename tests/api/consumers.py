@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 from support.copies import Copy, apply_change, is_removed_by
-from timetier.cluster.consumers.groups import Group
+from timetier.cluster.access.consumers.groups import Group
 from timetier.cluster.errors import InvalidRequest
-from timetier.cluster.scripting.drive import drive
+from timetier.cluster.infra.scripting.drive import drive
 
 from .cluster import Shape
 from .model import Owner, parts_of, raw

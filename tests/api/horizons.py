@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from msgspec.structs import replace
-from timetier.cluster.backup.format import Manifest
-from timetier.cluster.catalog.horizon_lowering import lower_horizons
-from timetier.cluster.keys import timeline_key
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.transport.current_versions import current_versions
-from timetier.cluster.transport.single_calls import read_version
+from timetier.cluster.access.catalog.horizon_lowering import lower_horizons
+from timetier.cluster.access.requests.current_versions import current_versions
+from timetier.cluster.access.requests.single_calls import read_version
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.model.keys import timeline_key
+from timetier.cluster.operations.backup.archive.format import Manifest
 
 from .cluster import Shape
 from .model import DAY_S, LEAST, Key, policy_of

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
-from timetier.cluster.keys import is_system
-from timetier.cluster.messages import WIPE, Message, Write
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.scripting.effects import Call, Script
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.infra.scripting.effects import Call, Script
+from timetier.cluster.model.keys import is_system
+from timetier.cluster.model.messages import WIPE, Message, Write
 
 from .session import Session
 

@@ -6,8 +6,8 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import pytest
+from timetier.cluster.access.requests.keyed_writes import OnceKey
 from timetier.cluster.errors import ItemExists, KeyReused, OutcomeUnknown, VersionConflict, WriteManyError
-from timetier.cluster.transport.keyed_writes import OnceKey
 
 from .cluster import Shape
 from .model import parts_of, raw

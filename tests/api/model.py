@@ -10,10 +10,10 @@ from datetime import UTC, datetime, timedelta
 from fractions import Fraction
 from typing import Any, NamedTuple
 
-from timetier.cluster.keys import decode_token, split_item_key
-from timetier.cluster.placement.topology import TablePolicy
-from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.timelines.heads import PART_BYTES, is_head
+from timetier.cluster.model.keys import decode_token, split_item_key
+from timetier.cluster.model.placement.topology import TablePolicy
+from timetier.cluster.model.timelines.heads import PART_BYTES, is_head
+from timetier.cluster.operations.sink.settings import SinkSettings
 
 LEAST, GREATEST = -(2**63), 2**63 - 1
 DAY_S = 86_400

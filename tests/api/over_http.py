@@ -7,14 +7,14 @@ from typing import cast
 
 import pytest
 from servers.paired_gateway import start_paired
-from timetier.cluster.client.loop_thread import LoopThread
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.sync_store import Store
-from timetier.cluster.config.model import GatewayConfig
-from timetier.cluster.http.client.store import connect
-from timetier.cluster.http.gateway.rights import VERBS, Rights
-from timetier.cluster.http.gateway.server import Gateway
-from timetier.cluster.http.gateway.token_cache import TokenCache
+from timetier.cluster.api.client.loop_thread import LoopThread
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.api.client.sync_store import Store
+from timetier.cluster.api.http.client.store import connect
+from timetier.cluster.api.http.gateway.rights import VERBS, Rights
+from timetier.cluster.api.http.gateway.server import Gateway
+from timetier.cluster.api.http.gateway.token_cache import TokenCache
+from timetier.cluster.model.config.model import GatewayConfig
 
 from . import installed_client
 from .installed_client import Translating, twin

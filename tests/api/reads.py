@@ -12,11 +12,11 @@ import pyarrow.compute as pc
 import pytest
 from support.plain_periods import BAD, assert_same_periods, plain_number, plain_periods
 from timetier import BadValue, TooLarge, to_json
-from timetier.cluster.admin.explain import MAX_ITEM_BLOCKS
-from timetier.cluster.admin.explanation import BOTH, COLD, LIVE, STORAGE
+from timetier.cluster.access.explain.explain import MAX_ITEM_BLOCKS
+from timetier.cluster.access.explain.explanation import BOTH, COLD, LIVE, STORAGE
+from timetier.cluster.access.requests.pages import Page
 from timetier.cluster.errors import InvalidRequest
-from timetier.cluster.timelines.packed_items import Item
-from timetier.cluster.transport.pages import Page
+from timetier.cluster.model.timelines.packed_items import Item
 
 from .bad_values import BadValues, stored
 from .model import BOUNDS, DAY_S, POLICIES, START_S, Key, Owner, raw

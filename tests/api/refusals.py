@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Any
 
-from timetier.cluster.client.batches import Operation
+from timetier.cluster.api.client.batches import Operation
 
 from .model import Model, Owner, between, instant, raw
 

@@ -14,21 +14,21 @@ from typing import Any
 
 from support.blocking_loop import BlockingLoop, NoThread
 from support.verifying import verify_replicas
-from timetier.cluster.backup.destinations import note_folder
-from timetier.cluster.backup.format import Manifest
-from timetier.cluster.backup.reader import find_backup
-from timetier.cluster.backup.restore import restore_backup
-from timetier.cluster.backup.take import take_backup
-from timetier.cluster.backup.target import Target
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.sync_store import Store
-from timetier.cluster.keys import parts_timeline, timeline_key, timestamp_floor
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.sink.plan import chosen_cut_offs
-from timetier.cluster.sink.script import TableSink, sink
-from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.timelines.heads import MANIFEST_TIMESTAMP
-from timetier.cluster.transport.spans import TimelineSpan
+from timetier.cluster.access.requests.spans import TimelineSpan
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.api.client.sync_store import Store
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.model.keys import parts_timeline, timeline_key, timestamp_floor
+from timetier.cluster.model.timelines.heads import MANIFEST_TIMESTAMP
+from timetier.cluster.operations.backup.archive.destinations import note_folder
+from timetier.cluster.operations.backup.archive.format import Manifest
+from timetier.cluster.operations.backup.archive.reader import find_backup
+from timetier.cluster.operations.backup.archive.target import Target
+from timetier.cluster.operations.backup.restore.restore import restore_backup
+from timetier.cluster.operations.backup.take.take import take_backup
+from timetier.cluster.operations.sink.plan import chosen_cut_offs
+from timetier.cluster.operations.sink.script import TableSink, sink
+from timetier.cluster.operations.sink.settings import SinkSettings
 
 from .cluster import PAGE_ITEMS, Cluster, Shape
 from .model import DAY_S, POLICIES, START_S, Model, Owner

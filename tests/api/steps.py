@@ -7,11 +7,11 @@ from datetime import UTC, datetime, timedelta, timezone
 from random import Random
 from typing import Any, NamedTuple
 
-from timetier.cluster.client.batches import Batch, Operation
-from timetier.cluster.client.types import Appended
-from timetier.cluster.keys import MAX_LARGE_VALUE_BYTES, encode_token, item_key
-from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER
-from timetier.cluster.timelines.packed_items import Item
+from timetier.cluster.api.client.batches import Batch, Operation
+from timetier.cluster.api.client.types import Appended
+from timetier.cluster.model.keys import MAX_LARGE_VALUE_BYTES, encode_token, item_key
+from timetier.cluster.model.timelines.heads import HEAD_BYTES, MARKER
+from timetier.cluster.model.timelines.packed_items import Item
 
 from .checked import Checked
 from .cluster import Shape

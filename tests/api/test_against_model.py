@@ -13,9 +13,9 @@ from hypothesis import HealthCheck, Phase, note, settings
 from hypothesis import strategies as st
 from hypothesis.control import current_build_context
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.sync_store import Store, Table
-from timetier.cluster.client.table import AsyncTable
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.api.client.sync_store import Store, Table
+from timetier.cluster.api.client.table import AsyncTable
 
 from .checked import Checked, checked
 from .over_http import both_ways

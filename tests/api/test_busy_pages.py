@@ -10,9 +10,9 @@ from typing import Any, TypeVar
 import pytest
 from support.old_chunks import put_in_chunks
 from timetier import AsyncTable
-from timetier.cluster.cache import spans as cache_spans
-from timetier.cluster.keys import timeline_key
-from timetier.cluster.transport.spans import TimelineSpan, read_span
+from timetier.cluster.access.requests.spans import TimelineSpan, read_span
+from timetier.cluster.model.keys import timeline_key
+from timetier.cluster.nodes.cache import spans as cache_spans
 
 from .checked import Checked
 from .cluster import Shape

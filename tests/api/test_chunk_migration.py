@@ -13,19 +13,19 @@ import pytest
 from support.markers import files_with, marker
 from support.old_chunks import MARKER, OldUpload, announce, has_chunks, put_in_chunks, put_stored, reserve, stored_items
 from timetier import Table, Unavailable
-from timetier.cluster.backup.reader import find_backup
-from timetier.cluster.backup.table_restore import TableChoice, restore_table
-from timetier.cluster.connection.chunk_startup import convert_at_start
-from timetier.cluster.keys import timeline_key
-from timetier.cluster.messages import AskChunks, BlockRead, ReadItems, ReadSpan, Write
-from timetier.cluster.replica.queries import chunk_search
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.scripting.effects import Call, Script
-from timetier.cluster.sink import script
-from timetier.cluster.sink.plan import CutOffs
-from timetier.cluster.sink.run_record import Epoch
-from timetier.cluster.sink.script import SinkReport, TableSink
-from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.infra.scripting.effects import Call, Script
+from timetier.cluster.model.keys import timeline_key
+from timetier.cluster.model.messages import AskChunks, BlockRead, ReadItems, ReadSpan, Write
+from timetier.cluster.nodes.replica.queries import chunk_search
+from timetier.cluster.operations.backup.archive.reader import find_backup
+from timetier.cluster.operations.backup.restore.table_restore import TableChoice, restore_table
+from timetier.cluster.operations.sink import script
+from timetier.cluster.operations.sink.chunks.startup import convert_at_start
+from timetier.cluster.operations.sink.plan import CutOffs
+from timetier.cluster.operations.sink.run_record import Epoch
+from timetier.cluster.operations.sink.script import SinkReport, TableSink
+from timetier.cluster.operations.sink.settings import SinkSettings
 
 from .cluster import Shape
 from .interleaving import run_with
@@ -268,7 +268,9 @@ def test_chunks_of_an_old_backup_are_found_in_a_new_cluster(
         reserve(api.table, "reserved", 1)
     api.backup()
     if is_cut_short:
-        monkeypatch.setattr("timetier.cluster.backup.restore._RestoreRun._request_file_check", AsyncMock())
+        monkeypatch.setattr(
+            "timetier.cluster.operations.backup.restore.restore._RestoreRun._request_file_check", AsyncMock()
+        )
     api.restore()
     begin_without_chunks(api)
     assert api.stored("reserved") == []

@@ -8,19 +8,19 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
-from timetier.cluster.admin.tiers import survey
-from timetier.cluster.backup.reader import find_backup
-from timetier.cluster.blocks.link import Link
-from timetier.cluster.catalog import drop_links, table_drop
+from timetier.cluster.access.catalog import drop_links, table_drop
 from timetier.cluster.errors import InvalidRequest
-from timetier.cluster.keys import timeline_hash
-from timetier.cluster.messages import FileRemove
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.scripting.effects import Call, Script
-from timetier.cluster.sink.plan import CutOffs
-from timetier.cluster.sink.script import SinkReport, TableSink, sink
-from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.sink.storage_calls import strong_links
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.infra.scripting.effects import Call, Script
+from timetier.cluster.model.blocks.link import Link
+from timetier.cluster.model.keys import timeline_hash
+from timetier.cluster.model.messages import FileRemove
+from timetier.cluster.operations.admin.tiers import survey
+from timetier.cluster.operations.backup.archive.reader import find_backup
+from timetier.cluster.operations.sink.plan import CutOffs
+from timetier.cluster.operations.sink.script import SinkReport, TableSink, sink
+from timetier.cluster.operations.sink.settings import SinkSettings
+from timetier.cluster.operations.sink.storage_calls import strong_links
 
 from .checked import Checked, checked
 from .cluster import Shape

@@ -6,13 +6,13 @@ from collections.abc import Callable
 
 import msgspec
 import pytest
-from timetier.cluster.scripting.effects import Call
-from timetier.cluster.sink import auto_delete
-from timetier.cluster.sink.plan import CutOffs
-from timetier.cluster.sink.script import TableSink, sink
-from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.storage.service import StorageService
-from timetier.cluster.transport.write_requests import wipe_of
+from timetier.cluster.access.requests.write_requests import wipe_of
+from timetier.cluster.infra.scripting.effects import Call
+from timetier.cluster.nodes.storage.service import StorageService
+from timetier.cluster.operations.sink import auto_delete
+from timetier.cluster.operations.sink.plan import CutOffs
+from timetier.cluster.operations.sink.script import TableSink, sink
+from timetier.cluster.operations.sink.settings import SinkSettings
 
 from .checked import Checked, checked
 from .cluster import Shape

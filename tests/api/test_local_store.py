@@ -15,7 +15,7 @@ import pytest
 from support.local_stores import local_in_this_process
 from support.waiting import TIMEOUT_S, until
 from timetier import LocalStore
-from timetier.cluster.storage.clock_monitor import ClockMonitor
+from timetier.cluster.nodes.storage.clock_monitor import ClockMonitor
 from timetier.local_store import server
 from timetier.local_store.clock import Clock
 
@@ -139,13 +139,13 @@ def api(monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalChecked]:
     clock = Clock()
     clock.ahead_s = START_S - time.time()
     monkeypatch.setattr(server, "Clock", lambda: clock)
-    monkeypatch.setattr("timetier.cluster.sink.script.PURGE_GRACE_S", 0.0)
+    monkeypatch.setattr("timetier.cluster.operations.sink.script.PURGE_GRACE_S", 0.0)
 
     async def last_midnight(*_: object) -> int:
         """As in `Session.sink`, so that the model knows the horizon."""
         return (START_S + session.model.day * DAY_S) * 1_000_000
 
-    monkeypatch.setattr("timetier.cluster.connection.sink_run.time_of_run", last_midnight)
+    monkeypatch.setattr("timetier.cluster.operations.sink_job.sink_run.time_of_run", last_midnight)
     session = LocalChecked(clock)
     try:
         yield session

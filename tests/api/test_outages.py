@@ -16,28 +16,28 @@ from support.client_settings import client_settings
 from support.statuses import actor_status, advice_on, said
 from timetier.actors.monitoring.availability import absent_status
 from timetier.actors.monitoring.status import assess
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.cold.file_system import SystemFiles
-from timetier.cluster.cold.service import ColdService
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.base.status.cluster import ClusterStatus
+from timetier.cluster.base.status.sink_runs import SinkRun
+from timetier.cluster.base.status.summary import headline
 from timetier.cluster.errors import TimeTierError, Unavailable
-from timetier.cluster.keys import bucket_of, timeline_key
-from timetier.cluster.messages import Message, Ping, Pong
-from timetier.cluster.object_stores.store import Trouble
-from timetier.cluster.placement.cold_rebalancing import ColdRebalancing
-from timetier.cluster.placement.rebalancing import Rebalancing, moving_buckets
-from timetier.cluster.placement.static_map import load_map
-from timetier.cluster.router.sink_alarms import alarm_of, awaited_store
-from timetier.cluster.scaling.mover import Mover, MoveSettings
-from timetier.cluster.scaling.placement_log import change, to_groups
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.sink.ownership import NotOwner, check_prefix
-from timetier.cluster.sink.plan import chosen_cut_offs
-from timetier.cluster.sink.script import SinkReport, TableSink, sink
-from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.status.cluster import ClusterStatus
-from timetier.cluster.status.sink_runs import SinkRun
-from timetier.cluster.status.summary import headline
-from timetier.cluster.storage.service import StorageService
+from timetier.cluster.infra.object_stores.store import Trouble
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.model.keys import bucket_of, timeline_key
+from timetier.cluster.model.messages import Message, Ping, Pong
+from timetier.cluster.model.placement.cold_rebalancing import ColdRebalancing
+from timetier.cluster.model.placement.rebalancing import Rebalancing, moving_buckets
+from timetier.cluster.model.placement.static_map import load_map
+from timetier.cluster.nodes.cold.file_system import SystemFiles
+from timetier.cluster.nodes.cold.service import ColdService
+from timetier.cluster.nodes.storage.service import StorageService
+from timetier.cluster.operations.router.sink_alarms import alarm_of, awaited_store
+from timetier.cluster.operations.scaling.mover import Mover, MoveSettings
+from timetier.cluster.operations.scaling.placement_log import change, to_groups
+from timetier.cluster.operations.sink.ownership import NotOwner, check_prefix
+from timetier.cluster.operations.sink.plan import chosen_cut_offs
+from timetier.cluster.operations.sink.script import SinkReport, TableSink, sink
+from timetier.cluster.operations.sink.settings import SinkSettings
 
 from .cluster import Cluster, Shape
 from .model import POLICIES, START_S

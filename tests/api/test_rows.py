@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 from timetier import Expired, Put, Rejected
-from timetier.cluster.client import bulk_writes, owner_sort
+from timetier.cluster.api.client import bulk_writes, owner_sort
 
 from .checked import checked
 from .cluster import Shape

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+from timetier.cluster.api.http.gateway.derived_tokens import verify
+from timetier.cluster.api.http.gateway.revocations import Revocations
+from timetier.cluster.api.http.gateway.rights import DerivedRights, LinkedItem
 from timetier.cluster.errors import InvalidRequest
-from timetier.cluster.http.gateway.derived_tokens import verify
-from timetier.cluster.http.gateway.revocations import Revocations
-from timetier.cluster.http.gateway.rights import DerivedRights, LinkedItem
 
 from .cluster import Shape
 from .over_http import RIGHTS
@@ -53,7 +53,7 @@ class Tokens(Session):
             with pytest.raises(InvalidRequest, match="gateway"):
                 self.store.revoke_subject(subject)
             return
-        with mock.patch("timetier.cluster.http.gateway.revocations.time", SimpleNamespace(time=lambda: 0.0)):
+        with mock.patch("timetier.cluster.api.http.gateway.revocations.time", SimpleNamespace(time=lambda: 0.0)):
             self.store.revoke_subject(subject)  # by the real clock, the rows of these nodes could be due for removal
         self._is_revoked |= {rights: True for rights in self._is_revoked if rights.subject == subject}
         self._check_tokens()

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any
 
-from timetier.cluster.transport.table_unit import is_compact_date
+from timetier.cluster.access.requests.table_unit import is_compact_date
 
 from .model import BOUNDS, is_bare_date, policy_of
 

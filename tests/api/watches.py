@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from timetier.cluster.client.changes import BaseWatch
-from timetier.cluster.transport.changes import Change
+from timetier.cluster.access.requests.changes import Change
+from timetier.cluster.api.client.changes import BaseWatch
 
 from .bad_values import BadValues, stored
 from .cluster import Shape

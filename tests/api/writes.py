@@ -9,12 +9,12 @@ from functools import partial
 from typing import Any
 
 import pytest
-from timetier.cluster.client.batches import Batch, Operation
-from timetier.cluster.client.table import with_unit
-from timetier.cluster.client.types import Appended
+from timetier.cluster.access.requests.table_unit import TableUnit
+from timetier.cluster.api.client.batches import Batch, Operation
+from timetier.cluster.api.client.table import with_unit
+from timetier.cluster.api.client.types import Appended
 from timetier.cluster.errors import Expired, InvalidRequest, ItemExists, VersionConflict, WriteManyError
-from timetier.cluster.keys import encode_token, item_key
-from timetier.cluster.transport.table_unit import TableUnit
+from timetier.cluster.model.keys import encode_token, item_key
 
 from .bad_values import BadValues, stored
 from .horizons import Horizons

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from support.benchmark_run import quick_report
 from timetier.benchmarks.large_values import text
-from timetier.cluster.keys import MAX_LARGE_VALUE_BYTES
+from timetier.cluster.model.keys import MAX_LARGE_VALUE_BYTES
 
 pytestmark = pytest.mark.full
 

@@ -15,8 +15,8 @@ from timetier.benchmarks.harness import command
 from timetier.benchmarks.harness.nodes import NodeProcesses, open_store, topology_in
 from timetier.benchmarks.harness.prefill import fill
 from timetier.benchmarks.scale import TABLE, Shape, make_config
-from timetier.cluster.admin.verify import VerifySettings
-from timetier.cluster.scripting.drive import drive
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.operations.admin.verify import VerifySettings
 
 pytestmark = pytest.mark.long
 

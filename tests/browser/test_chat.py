@@ -24,7 +24,7 @@ from support.waiting import TIMEOUT_S, until
 from timetier.actors.control.gateways import start_gateways, wait_for_gateways
 from timetier.actors.runtime.local_ray import LocalRay
 from timetier.actors.temporary import running_cluster
-from timetier.cluster.config.model import GatewayConfig, load_config
+from timetier.cluster.model.config.model import GatewayConfig, load_config
 
 pytestmark = [pytest.mark.browser, pytest.mark.full]
 

@@ -23,12 +23,12 @@ from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.lifecycle.actor_calls import find_actor
 from timetier.actors.router.sink_jobs import SinkOptions
 from timetier.actors.web.dashboard import start_dashboard
-from timetier.cluster.config.model import Config
-from timetier.cluster.config.tables import TableConfig
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.sink.plan import chosen_cut_offs
-from timetier.cluster.sink.script import TableSink, sink
-from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.config.tables import TableConfig
+from timetier.cluster.operations.sink.plan import chosen_cut_offs
+from timetier.cluster.operations.sink.script import TableSink, sink
+from timetier.cluster.operations.sink.settings import SinkSettings
 from timetier.jobs.backup import back_up_survivors
 from timetier.jobs.commands.common import ClusterOptions
 from timetier.jobs.commands.dashboard import dashboard, dashboard_place

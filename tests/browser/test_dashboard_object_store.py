@@ -28,7 +28,7 @@ from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.monitoring.status import cluster_status
 from timetier.actors.router.sink_jobs import SinkOptions
 from timetier.actors.web.dashboard import start_dashboard
-from timetier.cluster.config.model import Config
+from timetier.cluster.model.config.model import Config
 from timetier.jobs.backup import run_backup
 from timetier.jobs.commands.sink import follow_sink
 from timetier.jobs.commands.status import status_text

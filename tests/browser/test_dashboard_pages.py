@@ -17,10 +17,10 @@ from servers.nginx import default_nginx
 from support.chromium import launch_chromium
 from support.statuses import actor_status, status_with
 from timetier.actors.web.dashboard_site import DashboardSite
-from timetier.cluster.dashboard.history import HOUR, History
-from timetier.cluster.dashboard.jobs import jobs
-from timetier.cluster.dashboard.pages import overview
-from timetier.cluster.logs.lines import Event
+from timetier.cluster.operations.dashboard.history import HOUR, History
+from timetier.cluster.operations.dashboard.jobs import jobs
+from timetier.cluster.operations.dashboard.pages import overview
+from timetier.cluster.operations.logs.lines import Event
 
 pytestmark = pytest.mark.browser
 

@@ -7,13 +7,13 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from timetier.cluster.backup.format import Manifest, read_group_rows
-from timetier.cluster.backup.reader import ColdSource, find_backup, read_part
-from timetier.cluster.backup.table_items import TableItems
-from timetier.cluster.backup.target import Target
-from timetier.cluster.keys import split_item_key, split_timeline
-from timetier.cluster.timelines.erasures import digest_of
-from timetier.cluster.timelines.heads import head_of
+from timetier.cluster.model.keys import split_item_key, split_timeline
+from timetier.cluster.model.timelines.erasures import digest_of
+from timetier.cluster.model.timelines.heads import head_of
+from timetier.cluster.operations.backup.archive.format import Manifest, read_group_rows
+from timetier.cluster.operations.backup.archive.reader import ColdSource, find_backup, read_part
+from timetier.cluster.operations.backup.archive.table_items import TableItems
+from timetier.cluster.operations.backup.archive.target import Target
 
 from ..simulation.histories.cuts import BackedUp, Instant, as_reads, narrow
 from ..simulation.histories.history import Operation, Seen, key_of, text_of

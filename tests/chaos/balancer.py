@@ -22,7 +22,7 @@ from random import Random
 
 import aiohttp
 from aiohttp import web
-from timetier.cluster.http.schema.idempotency_header import RESENT_HEADER
+from timetier.cluster.api.http.schema.idempotency_header import RESENT_HEADER
 from yarl import URL
 
 from .settings import SECTIONS, TABLE

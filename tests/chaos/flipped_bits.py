@@ -15,7 +15,7 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from timetier.cluster.logs.lines import FOLDER as LOG_FOLDER
+from timetier.cluster.operations.logs.lines import FOLDER as LOG_FOLDER
 
 from .settings import SCRUB_EVERY_S
 from .system import System, alarms_of

@@ -13,14 +13,14 @@ from fakes.client_model import PATIENT, FixedSource
 from support import virtual_time
 from support.topologies import small_topology
 from timetier import AsyncStore
-from timetier.cluster.backup.take import take_backup
-from timetier.cluster.backup.target import Target
-from timetier.cluster.carriers.base import CallError, Carrier, Then, begin_task
-from timetier.cluster.client.loop_thread import LoopThread
-from timetier.cluster.config.model import StorageConfig
-from timetier.cluster.config.tables import TableConfig
-from timetier.cluster.messages import Message
-from timetier.cluster.placement.address import Address
+from timetier.cluster.api.client.loop_thread import LoopThread
+from timetier.cluster.infra.carriers.base import CallError, Carrier, Then, begin_task
+from timetier.cluster.model.config.model import StorageConfig
+from timetier.cluster.model.config.tables import TableConfig
+from timetier.cluster.model.messages import Message
+from timetier.cluster.model.placement.address import Address
+from timetier.cluster.operations.backup.archive.target import Target
+from timetier.cluster.operations.backup.take.take import take_backup
 
 from .settings import SECTIONS
 

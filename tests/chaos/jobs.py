@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from timetier import Store, Unavailable
-from timetier.cluster.keys import MAX_VALUE_BYTES
+from timetier.cluster.model.keys import MAX_VALUE_BYTES
 
 from ..helpers.support.markers import files_with, marker
 from ..simulation.histories.history import Operation

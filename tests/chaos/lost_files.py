@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from timetier import Unavailable
-from timetier.cluster.backup.format import COLD_FOLDER
+from timetier.cluster.operations.backup.archive.format import COLD_FOLDER
 
 from .notices import Notices
 from .outcomes import describe, is_transient

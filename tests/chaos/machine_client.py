@@ -20,7 +20,7 @@ from typing import IO, Any
 import msgspec
 from timetier.actors.client.connection import connect_async
 from timetier.actors.runtime.blocking_calls import in_thread
-from timetier.cluster.connection.cluster_store import ClusterStore
+from timetier.cluster.api.connection.cluster_store import ClusterStore
 from timetier.cluster.errors import Unavailable
 
 from ..simulation.histories.history import Recorder

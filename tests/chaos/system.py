@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import Any, Self
 
 from timetier.actors.runtime.processes import send_signal, start_time, wait_for_exit
-from timetier.cluster.config.model import Config
-from timetier.cluster.http.gateway.rights import VERBS, Rights
-from timetier.cluster.http.gateway.tokens import create_token
+from timetier.cluster.api.http.gateway.rights import VERBS, Rights
+from timetier.cluster.api.http.gateway.tokens import create_token
+from timetier.cluster.model.config.model import Config
 
 from ..helpers.servers.minio_server import BUCKET, S3Server
 from .network import ZoneNetwork
@@ -125,7 +125,7 @@ class System:
 
     def troubles(self) -> dict[str, str]:
         """Nodes that do not serve, each with its state and reason."""
-        from timetier.cluster.status.actors import SERVING_STATES
+        from timetier.cluster.base.status.actors import SERVING_STATES
 
         return {
             name: f"{state['state']}: {state.get('reason', '')}"

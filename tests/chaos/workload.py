@@ -33,7 +33,7 @@ from timetier import (
 )
 from timetier import Item as StoredItem
 from timetier import Page as StoredPage
-from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER
+from timetier.cluster.model.timelines.heads import HEAD_BYTES, MARKER
 
 from ..simulation.histories.history import (
     Arguments,

@@ -16,12 +16,12 @@ from groups.replica_group import BUCKETS as GROUP_BUCKETS
 from groups.replica_group import ReplicaGroup, key_of
 from support import virtual_time
 from support.waiting import wait_for
-from timetier.cluster.cache.service import CacheService
-from timetier.cluster.cold.disk_lanes import DiskLane
-from timetier.cluster.config.model import StorageConfig
+from timetier.cluster.base.support.admission import REQUEST_BYTES, AdmissionControl
+from timetier.cluster.base.support.counters import Counters
 from timetier.cluster.errors import TooLarge, Unavailable
-from timetier.cluster.keys import item_key, priority, timeline_key
-from timetier.cluster.messages import (
+from timetier.cluster.model.config.model import StorageConfig
+from timetier.cluster.model.keys import item_key, priority, timeline_key
+from timetier.cluster.model.messages import (
     OK,
     PUT,
     UNAVAILABLE,
@@ -41,13 +41,13 @@ from timetier.cluster.messages import (
     pack_i64,
     pack_u32,
 )
-from timetier.cluster.replica.state.core import Core
-from timetier.cluster.replica.state.rows import task_key
-from timetier.cluster.replica.state.settings import ReplicaSettings
-from timetier.cluster.replica.upkeep import maintenance as chores_module
-from timetier.cluster.storage import stall_detector
-from timetier.cluster.support.admission import REQUEST_BYTES, AdmissionControl
-from timetier.cluster.support.counters import Counters
+from timetier.cluster.nodes.cache.service import CacheService
+from timetier.cluster.nodes.cold.disk_lanes import DiskLane
+from timetier.cluster.nodes.replica.state.core import Core
+from timetier.cluster.nodes.replica.state.rows import task_key
+from timetier.cluster.nodes.replica.state.settings import ReplicaSettings
+from timetier.cluster.nodes.replica.upkeep import maintenance as chores_module
+from timetier.cluster.nodes.storage import stall_detector
 
 LIMIT_MB = 8
 SIZE = 100_000

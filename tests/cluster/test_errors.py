@@ -17,7 +17,7 @@ from timetier.cluster.errors import (
     VersionConflict,
     WriteManyError,
 )
-from timetier.cluster.messages import decode, encode, failure, raise_failure
+from timetier.cluster.model.messages import decode, encode, failure, raise_failure
 
 ALL = [kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, TimeTierError)]
 

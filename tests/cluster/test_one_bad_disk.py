@@ -15,15 +15,15 @@ from clusters.three_tiers import NOW_US, SINK, ThreeTiers
 from fakes.client_model import PATIENT, FixedSource
 from support import virtual_time
 from support.waiting import wait_for
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import StorageConfig
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.base.support.background_work import BackgroundWork
+from timetier.cluster.base.support.counters import Counters
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.keys import timeline_key
-from timetier.cluster.messages import DISK_SERVES, Disks, Settle, pack_i64
-from timetier.cluster.sink.cold_calls import choose_disk
-from timetier.cluster.storage import disk_monitor, stall_detector
-from timetier.cluster.support.background_work import BackgroundWork
-from timetier.cluster.support.counters import Counters
+from timetier.cluster.model.config.model import StorageConfig
+from timetier.cluster.model.keys import timeline_key
+from timetier.cluster.model.messages import DISK_SERVES, Disks, Settle, pack_i64
+from timetier.cluster.nodes.storage import disk_monitor, stall_detector
+from timetier.cluster.operations.sink.cold_calls import choose_disk
 
 OWNERS = [f"owner-{number}" for number in range(30)]
 

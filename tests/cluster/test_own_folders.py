@@ -11,21 +11,21 @@ import pytest
 from clusters.storage_cluster import StorageCluster, topology
 from support import virtual_time
 from support.folders import contents
-from timetier.cluster.blocks.block import checksum
-from timetier.cluster.cold.damage_record import DamageRecord
-from timetier.cluster.cold.fence import EPOCH_FILE
-from timetier.cluster.cold.file_store import FileStore
-from timetier.cluster.cold.file_system import SystemFiles, replace_file
-from timetier.cluster.cold.own_files import OwnFiles
+from timetier.cluster.base.support import own_folder
+from timetier.cluster.base.support.own_folder import FolderLost, OwnFolder
 from timetier.cluster.errors import Corrupt, Unavailable
-from timetier.cluster.identity.folder_identity import FolderLocked, is_in_use, open_identity
-from timetier.cluster.keys import item_key, timeline_key
-from timetier.cluster.replica.state.engine import EngineFailed
-from timetier.cluster.storage.rocksdb.engine import RocksEngine
-from timetier.cluster.storage.rocksdb.garbage import END, KeyRange
-from timetier.cluster.storage.service import StorageService
-from timetier.cluster.support import own_folder
-from timetier.cluster.support.own_folder import FolderLost, OwnFolder
+from timetier.cluster.infra.folders.folder_identity import FolderLocked, is_in_use, open_identity
+from timetier.cluster.model.blocks.block import checksum
+from timetier.cluster.model.keys import item_key, timeline_key
+from timetier.cluster.nodes.cold.damage_record import DamageRecord
+from timetier.cluster.nodes.cold.fence import EPOCH_FILE
+from timetier.cluster.nodes.cold.file_store import FileStore
+from timetier.cluster.nodes.cold.file_system import SystemFiles, replace_file
+from timetier.cluster.nodes.cold.own_files import OwnFiles
+from timetier.cluster.nodes.replica.state.engine import EngineFailed
+from timetier.cluster.nodes.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.nodes.storage.rocksdb.garbage import END, KeyRange
+from timetier.cluster.nodes.storage.service import StorageService
 
 
 def engine_in(folder: Path, *keys: bytes) -> RocksEngine:

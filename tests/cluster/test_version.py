@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 from timetier import ConfigError, InvalidRequest
-from timetier.cluster.config.fields import closed_keys, gated_key
-from timetier.cluster.config.model import Config, StorageConfig
-from timetier.cluster.gates import Gate, GatedFormat
-from timetier.cluster.identity import folder_identity as identity
-from timetier.cluster.identity.folder_identity import Refused, open_identity
-from timetier.cluster.router.state import router_state, settings
-from timetier.cluster.router.state.router_state import RouterState
-from timetier.cluster.status.actors import ReleaseFacts
+from timetier.cluster.base.status.actors import ReleaseFacts
+from timetier.cluster.infra.folders import folder_identity as identity
+from timetier.cluster.infra.folders.folder_identity import Refused, open_identity
+from timetier.cluster.model.config.fields import closed_keys, gated_key
+from timetier.cluster.model.config.model import Config, StorageConfig
+from timetier.cluster.model.gates import Gate, GatedFormat
+from timetier.cluster.operations.router.state import router_state, settings
+from timetier.cluster.operations.router.state.router_state import RouterState
 from timetier.cluster.version import CLUSTER_VERSION, OLDEST_CLUSTER_VERSION, check_version
 
 OWN, NEXT = CLUSTER_VERSION, CLUSTER_VERSION + 1

@@ -10,7 +10,7 @@ import pytest
 import timetier
 from clusters.storage_cluster import DAY_US
 from servers.gateway import ServedGateway, serve_gateway
-from timetier.cluster.placement.topology import TablePolicy
+from timetier.cluster.model.placement.topology import TablePolicy
 
 for _prefix in ("LANGSMITH", "LANGCHAIN"):
     os.environ.update({f"{_prefix}_TRACING": "false", f"{_prefix}_TRACING_V2": "false"})

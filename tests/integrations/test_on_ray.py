@@ -22,9 +22,9 @@ from timetier.actors.client.connection import connect_async
 from timetier.actors.control.gateways import start_gateways
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.monitoring.status import cluster_status
-from timetier.cluster.config.model import Config
-from timetier.cluster.connection.sink_run import run_sink, tables_to_sink
-from timetier.cluster.keys import MAX_TIMESTAMP
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.keys import MAX_TIMESTAMP
+from timetier.cluster.operations.sink_job.sink_run import run_sink, tables_to_sink
 from timetier.integrations.langgraph import TimeTierSaver
 from timetier.integrations.openai_agents import TimeTierSession
 

@@ -7,8 +7,8 @@ import dataclasses
 import pytest
 from servers.faulty_proxy import Proxy
 from servers.minio_server import RIGHTS, Minio
-from timetier.cluster.cold_placement import ObjectPrefix
-from timetier.cluster.timelines.ages import BINS
+from timetier.cluster.model.placement.cold_placement import ObjectPrefix
+from timetier.cluster.model.timelines.ages import BINS
 from timetier.jobs.commands.common import progress, run_command
 from timetier.jobs.demo import DemoReport, demo, own_prefix, report_text, timed
 

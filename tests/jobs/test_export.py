@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from servers.minio_server import S3Server
 from support.seeds import seeded
 from timetier.cluster.errors import InvalidRequest, Unavailable
-from timetier.cluster.keys import MAX_TIMESTAMP, MAX_VALUE_BYTES, MIN_TIMESTAMP
+from timetier.cluster.model.keys import MAX_TIMESTAMP, MAX_VALUE_BYTES, MIN_TIMESTAMP
 from timetier.jobs import export
 from timetier.jobs.export import FORMATS, SCHEMA, ExportFile
 from timetier.jobs.loading.options import FileOptions, TimeOptions

@@ -14,11 +14,11 @@ import pytest
 import yaml
 from ray.dashboard.modules.job.cli import submit
 from timetier.actors.client.share_tasks import TASK_BYTES, tasks_on
-from timetier.cluster.config.budget import budget_mb
-from timetier.cluster.config.changes import check_plain_text
-from timetier.cluster.config.model import Config, load_config
-from timetier.cluster.config.placement import machines_of, place_nodes
-from timetier.cluster.config.schedule import check_cron, time_zone
+from timetier.cluster.model.config.budget import budget_mb
+from timetier.cluster.model.config.changes import check_plain_text
+from timetier.cluster.model.config.model import Config, load_config
+from timetier.cluster.model.config.placement import machines_of, place_nodes
+from timetier.cluster.model.config.schedule import check_cron, time_zone
 from timetier.jobs.commands.cluster import up
 from timetier.jobs.sink import main
 

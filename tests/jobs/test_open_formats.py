@@ -8,7 +8,7 @@ import pytest
 from clusters.storage_cluster import POLICY
 from clusters.sync_tiers import tiers_in_thread
 from support.open_formats import COLUMNS, in_order, readers, rows_of_file, sample_of
-from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.operations.sink.settings import SinkSettings
 from timetier.jobs.loading.load import load_file
 from timetier.jobs.sample import SAMPLE_COLUMNS, SAMPLE_TABLE
 

@@ -11,12 +11,12 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 from fakes.cold_model import POLICY, topology
-from timetier.cluster.connection.sink_run import name_for_files, tables_to_sink
+from timetier.cluster.base.status.sink_runs import SinkResult
 from timetier.cluster.errors import InvalidRequest
-from timetier.cluster.keys import MAX_TIMESTAMP
-from timetier.cluster.sink.plan import CutOffs
-from timetier.cluster.sink.report import SinkReport
-from timetier.cluster.status.sink_runs import SinkResult
+from timetier.cluster.model.keys import MAX_TIMESTAMP
+from timetier.cluster.operations.sink.plan import CutOffs
+from timetier.cluster.operations.sink.report import SinkReport
+from timetier.cluster.operations.sink_job.sink_run import name_for_files, tables_to_sink
 from timetier.cluster.version import CLUSTER_VERSION
 from timetier.jobs.commands.sink import report_text
 from timetier.jobs.sink import main, run_name

@@ -16,8 +16,8 @@ from programs.python_prompt import python_prompt
 from support.folders import contents
 from support.local_stores import host_of
 from support.waiting import TIMEOUT_S, until
-from timetier.cluster.connection.local_claims import Claim, has_own_locks
-from timetier.cluster.connection.local_stores import process_state
+from timetier.cluster.api.connection.local_claims import Claim, has_own_locks
+from timetier.cluster.api.connection.local_stores import process_state
 from timetier.local_store import server_client
 
 pytestmark = pytest.mark.long
@@ -166,7 +166,7 @@ def test_stores_share_a_helper_which_ends_when_it_is_idle(tmp_path):
 def test_the_logs_of_the_nodes_reach_the_application(tmp_path, caplog):
     with timetier.local(tmp_path / "data", config=SMALL):
         (tmp_path / "data").rename(tmp_path / "aside")
-        until(lambda: any(record.name.startswith("timetier.cluster.storage") for record in caplog.records))
+        until(lambda: any(record.name.startswith("timetier.cluster.nodes.storage") for record in caplog.records))
     assert "replaced" in caplog.text
 
 

@@ -11,7 +11,7 @@ from typing import NoReturn
 import pytest
 import timetier
 from support.commands_in_this_process import opened, run, terminal, values  # noqa: F401  (a fixture)
-from timetier.cluster.backup import restore
+from timetier.cluster.operations.backup.restore import restore
 
 pytestmark = pytest.mark.medium
 

@@ -15,11 +15,11 @@ import pytest
 import timetier
 from clusters.bad_blocks import flip
 from support.local_stores import local_in_this_process
-from timetier.cluster.backup import dependents
-from timetier.cluster.config.tables import TableConfig
-from timetier.cluster.connection.local_stores import find_local_store
+from timetier.cluster.api.connection.local_stores import find_local_store
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.placement.topology import TablePolicy
+from timetier.cluster.model.config.tables import TableConfig
+from timetier.cluster.model.placement.topology import TablePolicy
+from timetier.cluster.operations.backup.salvage import dependents
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands import erase
 from timetier.jobs.commands.common import run_command

@@ -18,9 +18,9 @@ from support.page_examples import guide_blocks
 from support.seeds import seeded
 from support.waiting import TIMEOUT_S, until
 from timetier.actors.temporary import temporary_cluster
-from timetier.cluster.connection.local_stores import find_local_store
-from timetier.cluster.router.state.file import read_state, state_path
-from timetier.cluster.router.state.router_state import RouterState
+from timetier.cluster.api.connection.local_stores import find_local_store
+from timetier.cluster.operations.router.state.file import read_state, state_path
+from timetier.cluster.operations.router.state.router_state import RouterState
 
 pytestmark = pytest.mark.long
 

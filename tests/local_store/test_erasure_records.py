@@ -15,10 +15,10 @@ import pytest
 import timetier
 from servers.object_store import SECRET, object_store
 from support.commands_in_this_process import opened, run, terminal, values  # noqa: F401  (a fixture)
-from timetier.cluster.backup import erasure_files, erasure_folders
-from timetier.cluster.backup.format import MANIFEST
-from timetier.cluster.router import erasure_keeper
-from timetier.cluster.router.erasure_keeper import ErasureKeeper
+from timetier.cluster.operations.backup.archive import erasure_files, erasure_folders
+from timetier.cluster.operations.backup.archive.format import MANIFEST
+from timetier.cluster.operations.router import erasure_keeper
+from timetier.cluster.operations.router.erasure_keeper import ErasureKeeper
 
 pytestmark = pytest.mark.medium
 

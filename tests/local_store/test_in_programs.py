@@ -13,7 +13,7 @@ import sys
 import pytest
 import timetier
 from support.waiting import TIMEOUT_S, until
-from timetier.cluster.connection.local_stores import find_local_store
+from timetier.cluster.api.connection.local_stores import find_local_store
 
 pytestmark = pytest.mark.long
 

@@ -12,7 +12,7 @@ from programs.python_prompt import python_prompt
 from support.folders import contents
 from support.local_stores import host_of
 from support.waiting import until
-from timetier.cluster.connection.local_stores import find_local_store, is_local_folder
+from timetier.cluster.api.connection.local_stores import find_local_store, is_local_folder
 
 pytestmark = pytest.mark.medium
 

@@ -17,14 +17,14 @@ from support.commands_in_this_process import opened, run, terminal, values  # no
 from support.unprivileged import AS_USER, as_user
 from timetier.actors.router.copy_files import CopyFiles
 from timetier.actors.runtime.folder_search import own_disk
-from timetier.cluster.backup.cold_copies import ColdCopier
-from timetier.cluster.backup.contents import list_backups
-from timetier.cluster.backup.prune import prune_backups
-from timetier.cluster.backup.reader import complete_backups, find_backup
-from timetier.cluster.backup.target import BackupFile, Target
 from timetier.cluster.errors import Corrupt, Unavailable
-from timetier.cluster.identity.folder_identity import nodes_with_data, open_identity
-from timetier.cluster.object_stores.upload import PART_BYTES
+from timetier.cluster.infra.folders.folder_identity import nodes_with_data, open_identity
+from timetier.cluster.infra.object_stores.upload import PART_BYTES
+from timetier.cluster.operations.backup.archive.reader import complete_backups, find_backup
+from timetier.cluster.operations.backup.archive.target import BackupFile, Target
+from timetier.cluster.operations.backup.take.cold_copies import ColdCopier
+from timetier.cluster.operations.backup.upkeep.contents import list_backups
+from timetier.cluster.operations.backup.upkeep.prune import prune_backups
 
 pytestmark = pytest.mark.medium
 

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from programs.releases import PREVIOUS_COMMIT, unpack
 from support.commands_in_this_process import SMALL, opened, run, terminal, values  # noqa: F401  (a fixture)
-from timetier.cluster.backup.format import MANIFEST, decode_manifest, encode_manifest
+from timetier.cluster.operations.backup.archive.format import MANIFEST, decode_manifest, encode_manifest
 
 pytestmark = pytest.mark.full
 

@@ -15,9 +15,9 @@ from support.markers import files_with
 from support.seeds import seeded
 from support.waiting import TIMEOUT_S, until
 from timetier import AsyncLocalStore, LocalStore
-from timetier.cluster.connection.local_stores import process_state
-from timetier.cluster.router.state.file import read_state, state_path
-from timetier.cluster.router.state.router_state import RouterState
+from timetier.cluster.api.connection.local_stores import process_state
+from timetier.cluster.operations.router.state.file import read_state, state_path
+from timetier.cluster.operations.router.state.router_state import RouterState
 from timetier.local_store import sink_schedule
 from timetier.local_store.clock import Clock
 
@@ -25,7 +25,7 @@ DAY_S = 86_400
 CONFIG = {"buckets": 64, "tables": {"short": {"keep_last": 1}, "chats": {"retention": "30d", "cold_after": "7d"}}}
 SHORT_PROGRAM = """
 import sys, timetier
-from timetier.cluster.connection.local_stores import find_local_store
+from timetier.cluster.api.connection.local_stores import find_local_store
 store = timetier.local(sys.argv[1])
 print(store.table("short").count("a"), find_local_store(store.folder).pid, flush=True)
 """

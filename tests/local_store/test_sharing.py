@@ -21,8 +21,8 @@ from servers.ports import reserve_port
 from support.local_stores import host_of, is_hosted_here
 from support.waiting import TIMEOUT_S, until
 from timetier import ConfigError
-from timetier.cluster.router.sink_options import SinkOptions
-from timetier.cluster.router.state.file import read_state, state_path
+from timetier.cluster.operations.router.sink_options import SinkOptions
+from timetier.cluster.operations.router.state.file import read_state, state_path
 from timetier.cluster.version import CLUSTER_VERSION
 from timetier.jobs.commands.sink import follow_sink
 

@@ -8,9 +8,9 @@ import sys
 
 import pytest
 import timetier
-from timetier.cluster.config.model import Config
-from timetier.cluster.router.state.file import read_state, state_path
-from timetier.cluster.router.state.table_policies import without_stricter_policies
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.operations.router.state.file import read_state, state_path
+from timetier.cluster.operations.router.state.table_policies import without_stricter_policies
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands import dev
 from timetier.jobs.commands.common import run_command

@@ -24,9 +24,9 @@ from support.markers import files_with
 from support.seeds import seeded
 from support.waiting import TIMEOUT_S, until
 from timetier import ConfigError, InvalidRequest
-from timetier.cluster.connection.local_stores import find_local_store
-from timetier.cluster.router.state.router_state import RouterState
-from timetier.cluster.support.process_usage import resident_mb
+from timetier.cluster.api.connection.local_stores import find_local_store
+from timetier.cluster.base.support.process_usage import resident_mb
+from timetier.cluster.operations.router.state.router_state import RouterState
 
 FEW_BUCKETS = {"buckets": 64}
 

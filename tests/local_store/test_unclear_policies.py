@@ -7,9 +7,9 @@ from datetime import timedelta
 import pytest
 import timetier
 import yaml
-from timetier.cluster.config.changes import to_yaml
-from timetier.cluster.config.model import Config
-from timetier.cluster.router.state.router_state import RouterState
+from timetier.cluster.model.config.changes import to_yaml
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.operations.router.state.router_state import RouterState
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 from timetier.local_store.config import local_config

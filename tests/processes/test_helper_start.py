@@ -11,8 +11,8 @@ from pathlib import Path
 import msgspec
 import pytest
 from support.waiting import TIMEOUT_S, until
-from timetier.cluster.connection.local_stores import process_state
-from timetier.cluster.support import helper_process
+from timetier.cluster.api.connection.local_stores import process_state
+from timetier.cluster.base.support import helper_process
 
 pytestmark = pytest.mark.long
 WITH_HELPER = pytest.mark.parametrize(

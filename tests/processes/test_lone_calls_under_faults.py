@@ -19,7 +19,7 @@ from fakes.socket_model import is_lone
 from support.waiting import until
 from timetier import AsyncStore, OutcomeUnknown, Page, Store, Unavailable
 from timetier.benchmarks.harness.nodes import NodeProcesses, open_store
-from timetier.cluster.config.model import Config
+from timetier.cluster.model.config.model import Config
 
 ROOMS = ("a", "b", "c")
 PAGE = 5

@@ -10,8 +10,8 @@ from typing import Any
 
 import timetier
 from timetier.actors.temporary import temporary_cluster
-from timetier.cluster.client.consumers.consumer import BaseWork
-from timetier.cluster.client.sync_store import Watch
+from timetier.cluster.api.client.consumers.consumer import BaseWork
+from timetier.cluster.api.client.sync_store import Watch
 
 from .markup import FOLDER, document
 

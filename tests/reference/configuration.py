@@ -11,9 +11,9 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
-from timetier.cluster.config.changes import _is_duration, written_duration
-from timetier.cluster.config.fields import MAX_DURATION_S
-from timetier.cluster.config.model import LOCAL_CONFIG, CacheRange, Config
+from timetier.cluster.model.config.changes import _is_duration, written_duration
+from timetier.cluster.model.config.fields import MAX_DURATION_S
+from timetier.cluster.model.config.model import LOCAL_CONFIG, CacheRange, Config
 
 from .markup import FOLDER, document, either, escaped, paragraph, sentence, span, table
 
@@ -40,7 +40,7 @@ _TYPES = {int: "integer", float: "number", bool: "boolean", str: "string", Path:
 _INTRODUCTION = """\
 # Configuration
 
-<!-- Written from cluster/config/ by `python -m tests.reference`. Edit the models, not this page. -->
+<!-- Written from cluster/model/config/ by `python -m tests.reference`. Edit the models, not this page. -->
 
 The configuration file is YAML, and needs only the keys that you change. [Deployment](../guide/deployment.md) shows how
 to write one.

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from timetier.cluster.http.gateway import openapi
-from timetier.cluster.http.gateway.routes import ROUTES
+from timetier.cluster.api.http.gateway import openapi
+from timetier.cluster.api.http.gateway.routes import ROUTES
 
 from .markup import FOLDER, document, either, paragraph, sentence, span, table
 

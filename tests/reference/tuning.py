@@ -10,7 +10,7 @@ PAGE = FOLDER.parent / "internals" / "tuning.md"
 _INTRODUCTION = """\
 # Rarely needed keys
 
-<!-- Written from cluster/config/ by `python -m tests.reference`. Edit the models, not this page. -->
+<!-- Written from cluster/model/config/ by `python -m tests.reference`. Edit the models, not this page. -->
 
 Most clusters never set these keys. [Configuration](../reference/configuration.md) has the others, and says for each
 section when a change applies."""

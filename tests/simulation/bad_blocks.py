@@ -6,11 +6,11 @@ from itertools import combinations
 from random import Random
 from typing import TYPE_CHECKING
 
-from timetier.cluster.keys import is_system, timeline_key
-from timetier.cluster.messages import ABOVE_ALL
-from timetier.cluster.replica.state.lost_timelines import timeline_in, with_their_buckets
-from timetier.cluster.replica.state.row_kinds import ITEM, LOG, end_of
-from timetier.cluster.support.key_ranges import KeyRange, common, covers, only, union, within, without
+from timetier.cluster.base.support.key_ranges import KeyRange, common, covers, only, union, within, without
+from timetier.cluster.model.keys import is_system, timeline_key
+from timetier.cluster.model.messages import ABOVE_ALL
+from timetier.cluster.nodes.replica.state.lost_timelines import timeline_in, with_their_buckets
+from timetier.cluster.nodes.replica.state.row_kinds import ITEM, LOG, end_of
 
 from .checks.version_cache import EFFECTS
 from .plan import BUCKETS, TABLE

@@ -12,11 +12,11 @@ from itertools import islice, permutations, product
 from random import Random
 from typing import Any
 
-from timetier.cluster.blocks.erasure_rounds import run_timeline
-from timetier.cluster.keys import bucket_of, timeline_hash
-from timetier.cluster.placement.rebalancing import moving_buckets
-from timetier.cluster.placement.static_map import load_map
-from timetier.cluster.timelines.appends import append_id
+from timetier.cluster.model.blocks.erasure_rounds import run_timeline
+from timetier.cluster.model.keys import bucket_of, timeline_hash
+from timetier.cluster.model.placement.rebalancing import moving_buckets
+from timetier.cluster.model.placement.static_map import load_map
+from timetier.cluster.model.timelines.appends import append_id
 
 from .plan import (
     _OPERATIONS,

@@ -8,12 +8,12 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import cached_property
 
-from timetier.cluster.cold.service import ColdService
 from timetier.cluster.errors import TimeTierError
-from timetier.cluster.messages import DISK_SERVES, ApplyRebalancing, DiskReplace, DiskRetry, Message
-from timetier.cluster.placement.cold_rebalancing import paused as paused_cold
-from timetier.cluster.placement.cold_rebalancing import resized
-from timetier.cluster.scaling.placement_log import paused, to_groups
+from timetier.cluster.model.messages import DISK_SERVES, ApplyRebalancing, DiskReplace, DiskRetry, Message
+from timetier.cluster.model.placement.cold_rebalancing import paused as paused_cold
+from timetier.cluster.model.placement.cold_rebalancing import resized
+from timetier.cluster.nodes.cold.service import ColdService
+from timetier.cluster.operations.scaling.placement_log import paused, to_groups
 
 from .environment.disk import SimDisk
 from .environment.network import NetworkConditions

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
-from timetier.cluster.placement.topology import Topology
+from timetier.cluster.model.placement.topology import Topology
 from timetier.cluster.version import CLUSTER_VERSION
 
 from .environment.earlier_release import EarlierRelease

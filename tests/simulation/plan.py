@@ -14,10 +14,10 @@ from random import Random
 from typing import Any
 from unittest import mock
 
-from timetier.cluster.keys import timeline_hash
-from timetier.cluster.placement.static_map import load_map
-from timetier.cluster.placement.static_map.build import build
-from timetier.cluster.placement.static_map.map import StaticMap
+from timetier.cluster.model.keys import timeline_hash
+from timetier.cluster.model.placement.static_map import load_map
+from timetier.cluster.model.placement.static_map.build import build
+from timetier.cluster.model.placement.static_map.map import StaticMap
 
 RESET_TABLE = "reset"  # the only one whose horizon goes back
 BUCKETS = 128  # the minimum for two groups
@@ -36,7 +36,7 @@ RECENT_US = BASE_US + 1_000_000_000  # items from this time on are not old befor
 
 def room_for_three_groups() -> Any:
     """Return a context in which maps of `BUCKETS` have three groups."""
-    return mock.patch("timetier.cluster.placement.static_map.map.MIN_BUCKETS_PER_GROUP", BUCKETS // 3)
+    return mock.patch("timetier.cluster.model.placement.static_map.map.MIN_BUCKETS_PER_GROUP", BUCKETS // 3)
 
 
 @cache

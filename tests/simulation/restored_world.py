@@ -16,15 +16,15 @@ from typing import Any
 from unittest import mock
 
 import msgspec
-from timetier.cluster.backup.restore import restore_backup
-from timetier.cluster.backup.restore_calls import RestoreSettings
 from timetier.cluster.errors import Expired
-from timetier.cluster.keys import is_system, item_key, split_item_key, timeline_key, timestamp_floor
-from timetier.cluster.messages import PUT, Message, Restore, TimelineState
-from timetier.cluster.placement.topology import BEGINNING, Restoring, Topology
-from timetier.cluster.replica.state.rows import VERSION_BYTES, decode_row, version_of
-from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.timelines.version_bases import with_base
+from timetier.cluster.model.keys import is_system, item_key, split_item_key, timeline_key, timestamp_floor
+from timetier.cluster.model.messages import PUT, Message, Restore, TimelineState
+from timetier.cluster.model.placement.topology import BEGINNING, Restoring, Topology
+from timetier.cluster.model.timelines.version_bases import with_base
+from timetier.cluster.nodes.replica.state.rows import VERSION_BYTES, decode_row, version_of
+from timetier.cluster.operations.backup.restore.restore import restore_backup
+from timetier.cluster.operations.backup.restore.restore_calls import RestoreSettings
+from timetier.cluster.operations.sink.settings import SinkSettings
 from timetier.cluster.version import CLUSTER_VERSION
 
 from .checks.restored_versions import check_versions

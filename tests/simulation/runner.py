@@ -14,19 +14,19 @@ from functools import partial
 from typing import Any
 
 import pytest
-from timetier.cluster.backup.leases import Lease
-from timetier.cluster.backup.order import BackupOrder
-from timetier.cluster.carriers import base as carriers
-from timetier.cluster.catalog import table_changes
-from timetier.cluster.client.watches import subscriptions
-from timetier.cluster.cold import disk_lanes
-from timetier.cluster.keys import split_item_key, timeline_key
-from timetier.cluster.messages import Failure, failure
-from timetier.cluster.placement.cold_rebalancing import paused
-from timetier.cluster.replica.state.journal import Journal
-from timetier.cluster.replica.state.rows import log_key
-from timetier.cluster.scaling.placement_log import resumed
-from timetier.cluster.storage import context, life_cycle
+from timetier.cluster.access.catalog import table_changes
+from timetier.cluster.api.client.watches import subscriptions
+from timetier.cluster.infra.carriers import base as carriers
+from timetier.cluster.model.keys import split_item_key, timeline_key
+from timetier.cluster.model.messages import Failure, failure
+from timetier.cluster.model.placement.cold_rebalancing import paused
+from timetier.cluster.nodes.cold import disk_lanes
+from timetier.cluster.nodes.replica.state.journal import Journal
+from timetier.cluster.nodes.replica.state.rows import log_key
+from timetier.cluster.nodes.storage import context, life_cycle
+from timetier.cluster.operations.backup.archive.leases import Lease
+from timetier.cluster.operations.backup.take.order import BackupOrder
+from timetier.cluster.operations.scaling.placement_log import resumed
 
 from .checks.consumer_copies import KEPT_TOO_LONG, still_kept
 from .checks.expiry import EXPIRED_WRITE

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from timetier.cluster.keys import item_key
-from timetier.cluster.messages import PUT, TimelineState
-from timetier.cluster.replica.state.rows import VERSION_BYTES, encode_row
+from timetier.cluster.model.keys import item_key
+from timetier.cluster.model.messages import PUT, TimelineState
+from timetier.cluster.nodes.replica.state.rows import VERSION_BYTES, encode_row
 
 from .checks.cuts import _fits
 from .checks.truth import Entry

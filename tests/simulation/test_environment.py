@@ -10,14 +10,14 @@ from random import Random
 from typing import Any
 
 import pytest
-from timetier.cluster.blocks.block import checksum
-from timetier.cluster.carriers.base import CallError
-from timetier.cluster.cold.file_store import FileStore
-from timetier.cluster.cold.repair import Repair
-from timetier.cluster.cold.repair_log import OpenRepair, RepairLog, added, done
 from timetier.cluster.errors import Corrupt, Unavailable
-from timetier.cluster.messages import Message, Ping, Pong
-from timetier.cluster.replica.state.engine import EngineDamaged, EngineFailed
+from timetier.cluster.infra.carriers.base import CallError
+from timetier.cluster.model.blocks.block import checksum
+from timetier.cluster.model.messages import Message, Ping, Pong
+from timetier.cluster.nodes.cold.file_store import FileStore
+from timetier.cluster.nodes.cold.repair import Repair
+from timetier.cluster.nodes.cold.repair_log import OpenRepair, RepairLog, added, done
+from timetier.cluster.nodes.replica.state.engine import EngineDamaged, EngineFailed
 
 from .environment.cold_files import ColdFolder, SimFiles
 from .environment.disk import SimDisk, SimEngine, open_sim_identity

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from timetier.cluster.keys import timeline_key
-from timetier.cluster.replica.paxos import entry_values
-from timetier.cluster.replica.state import jumps
-from timetier.cluster.timelines.version_bases import ALL_TABLES
+from timetier.cluster.model.keys import timeline_key
+from timetier.cluster.model.timelines.version_bases import ALL_TABLES
+from timetier.cluster.nodes.replica.paxos import entry_values
+from timetier.cluster.nodes.replica.state import jumps
 
 from . import runner
 from .biased_plans import PLANS

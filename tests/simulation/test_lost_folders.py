@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from timetier.cluster.replica.paxos.member import LEARNING
+from timetier.cluster.nodes.replica.paxos.member import LEARNING
 
 from .plan import Plan, make_plan
 from .workloads.workload import Workload

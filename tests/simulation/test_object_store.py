@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.object_stores.store import STORE_REASON, NoSuchKey, ObjectStore
+from timetier.cluster.infra.object_stores.store import STORE_REASON, NoSuchKey, ObjectStore
 
 from .biased_plans import OBJECT_PLANS, TABLE_PLANS
 from .campaign import with_special_plans

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from timetier.cluster.scripting.health.slow_nodes import GroupSpeeds
+from timetier.cluster.infra.scripting.health.slow_nodes import GroupSpeeds
 
 from .biased_plans import one_bad_node, slow_disks
 from .checks.slowness import GOES_ROUND

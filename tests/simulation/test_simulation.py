@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from timetier.cluster.replica.state.core import Core
-from timetier.cluster.replica.state.timeline import Timeline
+from timetier.cluster.nodes.replica.state.core import Core
+from timetier.cluster.nodes.replica.state.timeline import Timeline
 
 from .__main__ import main
 from .biased_plans import PLANS

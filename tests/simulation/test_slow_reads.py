@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from typing import ClassVar
 
 import pytest
-from timetier.cluster.replica.state.engine import EngineFailed
-from timetier.cluster.storage.prefetch import prefetcher, slow_reads
-from timetier.cluster.support.read_threads import Done, Job
+from timetier.cluster.base.support.read_threads import Done, Job
+from timetier.cluster.nodes.replica.state.engine import EngineFailed
+from timetier.cluster.nodes.storage.prefetch import prefetcher, slow_reads
 
 from .environment.disk import SimEngine
 from .plan import make_plan

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from timetier.cluster.replica.paxos.acceptor import Acceptor
-from timetier.cluster.replica.paxos.notices import ChosenNotices
+from timetier.cluster.nodes.replica.paxos.acceptor import Acceptor
+from timetier.cluster.nodes.replica.paxos.notices import ChosenNotices
 
 from .plan import make_plan
 from .runner import run_plan

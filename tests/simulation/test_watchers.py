@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from timetier.cluster.client.watches.newer_items import NewerItems
-from timetier.cluster.messages import WatchedEntry
+from timetier.cluster.api.client.watches.newer_items import NewerItems
+from timetier.cluster.model.messages import WatchedEntry
 
 from .biased_plans import late_watchers, watchers
 from .runner import run_plan

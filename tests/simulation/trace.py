@@ -13,11 +13,11 @@ from typing import Any
 
 import msgspec
 import xxhash
-from timetier.cluster.keys import is_system, split_item_key, split_timeline
-from timetier.cluster.messages import decode
-from timetier.cluster.replica.state import quarantine
-from timetier.cluster.storage import life_cycle
-from timetier.cluster.support import task_runner
+from timetier.cluster.base.support import task_runner
+from timetier.cluster.model.keys import is_system, split_item_key, split_timeline
+from timetier.cluster.model.messages import decode
+from timetier.cluster.nodes.replica.state import quarantine
+from timetier.cluster.nodes.storage import life_cycle
 
 from .checks.unforeseen import is_slip
 

@@ -21,23 +21,23 @@ from typing import Any, TypeVar, cast
 from unittest import mock
 
 from support.topologies import small_topology
-from timetier.cluster.cache.service import CacheService
-from timetier.cluster.carriers.connection import Cork, FrameConnection
-from timetier.cluster.carriers.direct import DirectCarrier, DirectServer
-from timetier.cluster.carriers.framing import FrameParser
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import StorageConfig
-from timetier.cluster.identity.folder_identity import Identity, open_identity
-from timetier.cluster.messages import decode
-from timetier.cluster.placement.address import Address
-from timetier.cluster.placement.topology import TablePolicy, Topology
-from timetier.cluster.service import Service
-from timetier.cluster.storage import steps
-from timetier.cluster.storage.rocksdb import engine
-from timetier.cluster.storage.rocksdb.flush_watermark import FlushWatermark
-from timetier.cluster.storage.service import StorageService
-from timetier.cluster.support import process_usage
-from timetier.cluster.support.counters import Counters
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.base.support import process_usage
+from timetier.cluster.base.support.counters import Counters
+from timetier.cluster.infra.carriers.connection import Cork, FrameConnection
+from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer
+from timetier.cluster.infra.carriers.framing import FrameParser
+from timetier.cluster.infra.folders.folder_identity import Identity, open_identity
+from timetier.cluster.model.config.model import StorageConfig
+from timetier.cluster.model.messages import decode
+from timetier.cluster.model.placement.address import Address
+from timetier.cluster.model.placement.topology import TablePolicy, Topology
+from timetier.cluster.nodes.cache.service import CacheService
+from timetier.cluster.nodes.service import Service
+from timetier.cluster.nodes.storage import steps
+from timetier.cluster.nodes.storage.rocksdb import engine
+from timetier.cluster.nodes.storage.rocksdb.flush_watermark import FlushWatermark
+from timetier.cluster.nodes.storage.service import StorageService
 
 from .meter import CACHE, CLIENT, PART, REPLICAS, SENT, CountedRocks, Meter, context_of
 

@@ -27,7 +27,7 @@ from contextvars import Context, ContextVar
 from types import FrameType
 from typing import Any
 
-from timetier.cluster.support import native_code
+from timetier.cluster.base.support import native_code
 
 CLIENT, CACHE, REPLICAS = PARTS = ("client", "cache", "replicas")
 CALLS, SENT, READS, WRITES, FLUSHES = MEASURES = ("calls", "sent", "reads", "writes", "flushes")

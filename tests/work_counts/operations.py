@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from support import virtual_time
-from timetier.cluster.client.table import AsyncTable
+from timetier.cluster.api.client.table import AsyncTable
 
 from .cluster import START_US, TABLE, as_part, running_cluster
 from .meter import CLIENT, MEASURES, PARTS, Meter, Work

@@ -14,11 +14,11 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from timetier.cluster.cache.service import CacheService
-from timetier.cluster.client.table import AsyncTable
-from timetier.cluster.messages import Ping
-from timetier.cluster.storage.rocksdb.engine_space import NO_ROW
-from timetier.cluster.storage.service import StorageService
+from timetier.cluster.api.client.table import AsyncTable
+from timetier.cluster.model.messages import Ping
+from timetier.cluster.nodes.cache.service import CacheService
+from timetier.cluster.nodes.storage.rocksdb.engine_space import NO_ROW
+from timetier.cluster.nodes.storage.service import StorageService
 
 from . import operations
 from .cluster import STORAGE_NODES

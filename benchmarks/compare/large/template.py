@@ -11,7 +11,7 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from timetier.cluster.config.model import load_config
+from timetier.cluster.model.config.model import load_config
 
 from ...harness.command import progress
 from ...harness.prefill import fill_engine

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict
 from typing import Any
 
-from timetier.cluster.status.actors import SERVING_STATES
+from timetier.cluster.base.status.actors import SERVING_STATES
 from timetier.jobs.bench.mix import Mix
 from timetier.jobs.bench.report import merging
 from timetier.jobs.bench.workloads import (

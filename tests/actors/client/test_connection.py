@@ -26,8 +26,8 @@ from timetier import AsyncStore, AsyncTable, InvalidRequest, Store, Table, conne
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.monitoring.status import cluster_status
 from timetier.actors.runtime.local_ray import LocalRay
-from timetier.cluster.client.watches.subscriptions import subscriptions_of
-from timetier.cluster.config.model import load_config
+from timetier.cluster.api.client.watches.subscriptions import subscriptions_of
+from timetier.cluster.model.config.model import load_config
 
 NAMESPACE = "test-connecting"
 HELD_S = 1.0  # of seconds that Ray takes to be connected; less may be the machine

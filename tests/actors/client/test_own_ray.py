@@ -17,7 +17,7 @@ from timetier.actors.runtime import ray_session as connecting
 from timetier.actors.runtime.local_ray import LocalRay, find_local_ray, start_local_ray, stop_local_ray
 from timetier.actors.runtime.processes import process_family, wait_for_exit
 from timetier.actors.runtime.ray_session import RayLocation, get_actor, locate_ray, ray_location
-from timetier.cluster.support.per_process import PerProcess
+from timetier.cluster.base.support.per_process import PerProcess
 
 PROGRAM_S = 600
 

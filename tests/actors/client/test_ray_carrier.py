@@ -14,9 +14,9 @@ import pytest
 import ray
 from timetier.actors.client.ray_carrier import MAX_WAITING_SENDS, RayCarrier
 from timetier.actors.runtime.local_ray import LocalRay
-from timetier.cluster.carriers.base import CallError, answer_frame
 from timetier.cluster.errors import InvalidRequest
-from timetier.cluster.messages import (
+from timetier.cluster.infra.carriers.base import CallError, answer_frame
+from timetier.cluster.model.messages import (
     BlockBytes,
     Failure,
     FileList,
@@ -28,7 +28,7 @@ from timetier.cluster.messages import (
     encode,
     raise_failure,
 )
-from timetier.cluster.placement.address import Address
+from timetier.cluster.model.placement.address import Address
 
 # Ray's workers need not have this folder on their path.
 ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
@@ -162,8 +162,8 @@ import asyncio, sys
 import ray
 from timetier.actors.runtime.ray_session import connect_ray
 from timetier.actors.client.ray_carrier import RayCarrier
-from timetier.cluster.carriers.base import CallError
-from timetier.cluster.messages import BlockBytes, FileList, FileRemove
+from timetier.cluster.infra.carriers.base import CallError
+from timetier.cluster.model.messages import BlockBytes, FileList, FileRemove
 
 async def main():
     carrier = RayCarrier(sys.argv[2])

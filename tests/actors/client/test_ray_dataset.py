@@ -32,15 +32,15 @@ from timetier.actors.client import ray_dataset
 from timetier.actors.client.journal_actor import JournalActor
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.router.sink_jobs import SinkOptions
-from timetier.cluster.client.table import access_to
-from timetier.cluster.config.model import load_config
-from timetier.cluster.datasets.table_data import live_data_of
+from timetier.cluster.access.datasets.table_data import live_data_of
+from timetier.cluster.access.requests.single_calls import write_one
+from timetier.cluster.access.requests.write_requests import wipe_of
+from timetier.cluster.api.client.table import access_to
+from timetier.cluster.base.status.job_states import SUCCEEDED
 from timetier.cluster.errors import InvalidRequest, Unavailable
-from timetier.cluster.keys import timeline_key
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.status.job_states import SUCCEEDED
-from timetier.cluster.transport.single_calls import write_one
-from timetier.cluster.transport.write_requests import wipe_of
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.model.config.model import load_config
+from timetier.cluster.model.keys import timeline_key
 from timetier.jobs.commands.sink import follow_sink
 from timetier.jobs.loading.load import load_file
 from timetier.jobs.sample import SAMPLE_COLUMNS, SAMPLE_TABLE

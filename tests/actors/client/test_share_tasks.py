@@ -23,10 +23,10 @@ from timetier.actors.client import share_tasks
 from timetier.actors.client.connection import connect_async
 from timetier.actors.client.share_worker import Order
 from timetier.actors.control.launch import start_cluster, stop_cluster
-from timetier.cluster.config.model import Config
-from timetier.cluster.connection.sink_run import sink_once
 from timetier.cluster.errors import Corrupt
-from timetier.cluster.scripting.shares import Runner, Share, TaskLost
+from timetier.cluster.infra.scripting.shares import Runner, Share, TaskLost
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.operations.sink_job.sink_run import sink_once
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 from timetier.jobs.commands.sink import report_text

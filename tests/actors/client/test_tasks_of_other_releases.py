@@ -18,7 +18,7 @@ from programs.releases import COMMAND_S, PREVIOUS_COMMIT, PREVIOUS_VERSION, ROOT
 from timetier import __version__
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.runtime.local_ray import LocalRay
-from timetier.cluster.config.model import load_config
+from timetier.cluster.model.config.model import load_config
 
 pytestmark = pytest.mark.full
 

@@ -10,9 +10,9 @@ from fakes.client_model import POLICY, FixedSource, make_topology, open_store
 from fakes.watch_model import WatchModel
 from support.client_settings import client_settings
 from timetier.actors.client.pickled_tables import unpickled_async_table
-from timetier.cluster.client.bulk_writes import BulkWrite
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.sync_store import Store
+from timetier.cluster.api.client.bulk_writes import BulkWrite
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.api.client.sync_store import Store
 
 
 def test_its_marks_count_only_what_was_returned_whether_a_step_times_out_or_is_cancelled() -> None:

@@ -29,14 +29,14 @@ from timetier.actors.monitoring.status import assess, cluster_status
 from timetier.actors.router.stub import RouterStub
 from timetier.actors.runtime.local_ray import LocalRay
 from timetier.actors.runtime.names import ACTOR_NAMES, gateway_name, place_of_gateway
-from timetier.cluster.carriers.base import CallError
-from timetier.cluster.carriers.direct import DirectCarrier, host_id
-from timetier.cluster.config.model import Config, GatewayConfig
-from timetier.cluster.dashboard import pages
-from timetier.cluster.messages import Ping
-from timetier.cluster.router.state.router_state import RouterState
-from timetier.cluster.status.cluster import ClusterStatus
-from timetier.cluster.status.gateways import GatewayStatus
+from timetier.cluster.base.status.cluster import ClusterStatus
+from timetier.cluster.base.status.gateways import GatewayStatus
+from timetier.cluster.infra.carriers.base import CallError
+from timetier.cluster.infra.carriers.direct import DirectCarrier, host_id
+from timetier.cluster.model.config.model import Config, GatewayConfig
+from timetier.cluster.model.messages import Ping
+from timetier.cluster.operations.dashboard import pages
+from timetier.cluster.operations.router.state.router_state import RouterState
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 from timetier.jobs.commands.status import status_text

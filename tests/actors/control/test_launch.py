@@ -30,14 +30,14 @@ from timetier.actors.monitoring.status import cluster_status
 from timetier.actors.router.sink_jobs import SinkOptions, start_sink
 from timetier.actors.router.sink_jobs import _Task as as_task
 from timetier.actors.runtime.local_ray import LocalRay
-from timetier.cluster.config.model import Config, load_config
-from timetier.cluster.connection.cluster_store import ClusterStore
-from timetier.cluster.router.sink_runs import run_name
-from timetier.cluster.router.state.router_state import RouterState
-from timetier.cluster.status.actors import SERVING_STATES
-from timetier.cluster.status.job_states import ENDED, FAILED, SUCCEEDED
-from timetier.cluster.status.nodes import NodeStatus, StartOutcome
-from timetier.cluster.status.sink_runs import SinkRun
+from timetier.cluster.api.connection.cluster_store import ClusterStore
+from timetier.cluster.base.status.actors import SERVING_STATES
+from timetier.cluster.base.status.job_states import ENDED, FAILED, SUCCEEDED
+from timetier.cluster.base.status.nodes import NodeStatus, StartOutcome
+from timetier.cluster.base.status.sink_runs import SinkRun
+from timetier.cluster.model.config.model import Config, load_config
+from timetier.cluster.operations.router.sink_runs import run_name
+from timetier.cluster.operations.router.state.router_state import RouterState
 from timetier.cluster.version import release_facts
 from timetier.jobs.commands import dashboard
 from timetier.jobs.commands.common import ClusterOptions

@@ -20,15 +20,15 @@ from timetier.actors.control.scale_cold import order_block_mover, scale_cold
 from timetier.actors.lifecycle.actor_calls import call_actor, find_actor, running_actors
 from timetier.actors.monitoring.status import cluster_status, cold_rebalancing_status, rebalancing_status
 from timetier.actors.runtime.names import MOVER
-from timetier.cluster.config.model import Config, load_config
-from timetier.cluster.connection.cluster_store import ClusterStore
-from timetier.cluster.connection.sink_run import run_sink, tables_to_sink
+from timetier.cluster.api.connection.cluster_store import ClusterStore
+from timetier.cluster.base.node_names import ROUTER
 from timetier.cluster.errors import InvalidRequest, VersionConflict
-from timetier.cluster.keys import MAX_TIMESTAMP
-from timetier.cluster.node_names import ROUTER
-from timetier.cluster.scaling.mover import Mover
-from timetier.cluster.scaling.placement_log import change, resumed
-from timetier.cluster.scripting.drive import drive
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.model.config.model import Config, load_config
+from timetier.cluster.model.keys import MAX_TIMESTAMP
+from timetier.cluster.operations.scaling.mover import Mover
+from timetier.cluster.operations.scaling.placement_log import change, resumed
+from timetier.cluster.operations.sink_job.sink_run import run_sink, tables_to_sink
 
 from ...helpers.on_ray.background_load import BackgroundLoad
 

@@ -8,11 +8,11 @@ import msgspec
 import pytest
 from support.statuses import actor_status, probed
 from timetier.actors.control.restart_rules import in_order, why_not_now
-from timetier.cluster.config.model import Config
-from timetier.cluster.placement.address import Address
-from timetier.cluster.placement.rebalancing import Rebalancing
-from timetier.cluster.placement.topology import COPYING, Restoring
-from timetier.cluster.status.nodes import NodeStatus
+from timetier.cluster.base.status.nodes import NodeStatus
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.placement.address import Address
+from timetier.cluster.model.placement.rebalancing import Rebalancing
+from timetier.cluster.model.placement.topology import COPYING, Restoring
 
 SHAPE = Config().topology(cluster_id="c", namespace="n", epoch=5, addresses={}, secret="")
 TOPOLOGY = msgspec.structs.replace(SHAPE, addresses={name: Address(name, tcp_port=1) for name in SHAPE.node_names()})

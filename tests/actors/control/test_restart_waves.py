@@ -11,12 +11,12 @@ import pytest
 from support.statuses import actor_status, probed
 from timetier.actors.control.restart_rules import in_order, why_not_now
 from timetier.actors.control.restart_waves import Wave, next_wave
-from timetier.cluster.config.model import Config, ZonesConfig
-from timetier.cluster.config.placement import NodePlace, place_nodes
-from timetier.cluster.node_names import NodeName, group_of, tier_of
-from timetier.cluster.placement.address import Address
-from timetier.cluster.placement.rebalancing import Rebalancing
-from timetier.cluster.placement.topology import COPYING, Restoring
+from timetier.cluster.base.node_names import NodeName, group_of, tier_of
+from timetier.cluster.model.config.model import Config, ZonesConfig
+from timetier.cluster.model.config.placement import NodePlace, place_nodes
+from timetier.cluster.model.placement.address import Address
+from timetier.cluster.model.placement.rebalancing import Rebalancing
+from timetier.cluster.model.placement.topology import COPYING, Restoring
 
 SHAPE = Config().topology(cluster_id="c", namespace="n", epoch=5, addresses={}, secret="")
 OBSTACLES: list[dict[str, Any]] = [

@@ -12,10 +12,10 @@ from support.waiting import until
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.control.scale import scale_cluster
 from timetier.actors.monitoring.status import cluster_status
-from timetier.cluster.config.model import Config, load_config
+from timetier.cluster.base.status.nodes import NodeStatus
 from timetier.cluster.errors import InvalidRequest, Unavailable
-from timetier.cluster.router.state.router_state import RouterState
-from timetier.cluster.status.nodes import NodeStatus
+from timetier.cluster.model.config.model import Config, load_config
+from timetier.cluster.operations.router.state.router_state import RouterState
 
 from ...helpers.on_ray.read_load import OWNERS, ReadLoad
 

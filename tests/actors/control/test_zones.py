@@ -20,7 +20,11 @@ from support.waiting import until
 from timetier.actors.control.gateways import create_gateways, wait_for_gateways
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.monitoring.status import cluster_status
-from timetier.cluster.config.model import (
+from timetier.cluster.base.status.actors import SERVING_STATES
+from timetier.cluster.base.status.cluster import ClusterStatus
+from timetier.cluster.errors import Unavailable
+from timetier.cluster.infra.folders.folder_identity import Refused
+from timetier.cluster.model.config.model import (
     CacheConfig,
     Config,
     GatewayConfig,
@@ -29,10 +33,6 @@ from timetier.cluster.config.model import (
     TableConfig,
     ZonesConfig,
 )
-from timetier.cluster.errors import Unavailable
-from timetier.cluster.identity.folder_identity import Refused
-from timetier.cluster.status.actors import SERVING_STATES
-from timetier.cluster.status.cluster import ClusterStatus
 from timetier.jobs.commands.status import status_text
 
 from ...jobs.commands.test_upgrade import Release, result_of, wait_for_line

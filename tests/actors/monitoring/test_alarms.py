@@ -21,16 +21,16 @@ from timetier.actors.monitoring.alarms import RULES, alarms_of, count_by_kind, s
 from timetier.actors.monitoring.availability import COLD_ROOM_BYTES
 from timetier.actors.monitoring.status import assess
 from timetier.actors.runtime.environments import lost_environment
-from timetier.cluster.config.model import StorageConfig
-from timetier.cluster.consumers.groups import roster_timeline
-from timetier.cluster.http.gateway.tokens import tokens_timeline
-from timetier.cluster.placement.cold_rebalancing import ColdRebalancing
-from timetier.cluster.placement.rebalancing import Rebalancing
-from timetier.cluster.placement.routing import Routing
-from timetier.cluster.status.cluster import ClusterStatus
-from timetier.cluster.status.consumers import unmeasured
-from timetier.cluster.status.router import RouterStatus
-from timetier.cluster.status.summary import headline
+from timetier.cluster.access.consumers.groups import roster_timeline
+from timetier.cluster.api.http.gateway.tokens import tokens_timeline
+from timetier.cluster.base.status.cluster import ClusterStatus
+from timetier.cluster.base.status.consumers import unmeasured
+from timetier.cluster.base.status.router import RouterStatus
+from timetier.cluster.base.status.summary import headline
+from timetier.cluster.model.config.model import StorageConfig
+from timetier.cluster.model.placement.cold_rebalancing import ColdRebalancing
+from timetier.cluster.model.placement.rebalancing import Rebalancing
+from timetier.cluster.model.placement.routing import Routing
 from timetier.jobs.commands.status import status_text
 
 ROUTER = actor_status("router")

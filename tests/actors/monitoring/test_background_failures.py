@@ -13,11 +13,11 @@ from support import virtual_time
 from support.statuses import actor_status
 from timetier.actors.monitoring.alarms import alarms_of
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.replica.upkeep.handover import Handover
-from timetier.cluster.storage import anti_entropy, file_purger
-from timetier.cluster.storage.bucket_placement import BucketPlacement
-from timetier.cluster.storage.file_purger import FilePurger
-from timetier.cluster.storage.service import wall_us
+from timetier.cluster.nodes.replica.upkeep.handover import Handover
+from timetier.cluster.nodes.storage import anti_entropy, file_purger
+from timetier.cluster.nodes.storage.bucket_placement import BucketPlacement
+from timetier.cluster.nodes.storage.file_purger import FilePurger
+from timetier.cluster.nodes.storage.service import wall_us
 
 YEAR_US = 365 * 86_400 * 10**6
 

@@ -12,9 +12,9 @@ from support.statuses import advice_on
 from support.waiting import until
 from timetier.actors.lifecycle.actor_calls import start_actor
 from timetier.actors.monitoring.status import cluster_status
-from timetier.cluster.status.cluster import ClusterStatus
-from timetier.cluster.support import disk_probes, system_calls
-from timetier.cluster.support.disk_probes import DiskProbes, why_hung
+from timetier.cluster.base.status.cluster import ClusterStatus
+from timetier.cluster.base.support import disk_probes, system_calls
+from timetier.cluster.base.support.disk_probes import DiskProbes, why_hung
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 

@@ -16,7 +16,7 @@ from support.waiting import until
 from timetier.actors.lifecycle.actor_calls import start_actor
 from timetier.actors.monitoring.node_ends import REASONS, describe_end, node_ends
 from timetier.actors.runtime.ray_internals import WorkerEnd
-from timetier.cluster.status.actors import ProcessEnd
+from timetier.cluster.base.status.actors import ProcessEnd
 
 
 def test_each_end_of_an_actor_is_told_and_the_kernel_does_not_prefer_it(ray_session: None, namespace: str) -> None:

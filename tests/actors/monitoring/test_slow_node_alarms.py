@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from support.statuses import actor_status, probed, said
 from timetier.actors.monitoring.alarms import alarms_of, count_by_kind, state_of
-from timetier.cluster.support.wait_times import WaitTimes
+from timetier.cluster.base.support.wait_times import WaitTimes
 
 NAMES = [f"storage-0-{number}" for number in range(3)]
 ROUTER = actor_status("router")

@@ -28,13 +28,13 @@ from timetier.actors.runtime.names import BLOCK_MOVER
 from timetier.actors.scaling.block_mover import BlockMover
 from timetier.actors.scaling.bucket_mover import start_bucket_mover
 from timetier.actors.web.dashboard import start_dashboard
-from timetier.cluster.config.model import CacheRange, load_config
-from timetier.cluster.placement.rebalancing import Rebalancing
-from timetier.cluster.status.cluster import ClusterStatus
-from timetier.cluster.status.summary import headline
-from timetier.cluster.status.tasks import TaskStatus
-from timetier.cluster.support import task_runner
-from timetier.cluster.support.task_runner import Attempt, TaskRunner
+from timetier.cluster.base.status.cluster import ClusterStatus
+from timetier.cluster.base.status.summary import headline
+from timetier.cluster.base.status.tasks import TaskStatus
+from timetier.cluster.base.support import task_runner
+from timetier.cluster.base.support.task_runner import Attempt, TaskRunner
+from timetier.cluster.model.config.model import CacheRange, load_config
+from timetier.cluster.model.placement.rebalancing import Rebalancing
 from timetier.jobs.commands.status import status_text
 
 ROUTER = actor_status("router")

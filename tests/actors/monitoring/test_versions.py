@@ -8,9 +8,9 @@ import pytest
 from support.statuses import actor_status
 from timetier.actors.monitoring.status import assess
 from timetier.actors.monitoring.versions import versions_of
-from timetier.cluster.dashboard import pages
-from timetier.cluster.dashboard.rendering import Renderer
-from timetier.cluster.status.nodes import NodeStatus
+from timetier.cluster.base.status.nodes import NodeStatus
+from timetier.cluster.operations.dashboard import pages
+from timetier.cluster.operations.dashboard.rendering import Renderer
 from timetier.cluster.version import CLUSTER_VERSION
 from timetier.jobs.commands.status import status_text
 

@@ -15,9 +15,9 @@ from timetier.actors.nodes import cold
 from timetier.actors.nodes.cold import ColdNode
 from timetier.actors.nodes.node_actor import NodeActor, NodeSpec
 from timetier.actors.router.stub import TOPOLOGY_FILE
-from timetier.cluster.cold_placement import ColdPlacement, ObjectPrefix
-from timetier.cluster.placement.topology import Topology
-from timetier.cluster.support.own_folder import OwnFolder
+from timetier.cluster.base.support.own_folder import OwnFolder
+from timetier.cluster.model.placement.cold_placement import ColdPlacement, ObjectPrefix
+from timetier.cluster.model.placement.topology import Topology
 
 ON_DISKS = small_topology(cold_groups=1)
 IN_STORE = replace(ON_DISKS, cold_placements=(ColdPlacement(0, 1, ObjectPrefix("s3://b/p")),))

@@ -9,7 +9,7 @@ import pytest
 from timetier.actors.nodes.home_watch import HomeWatch
 from timetier.actors.runtime import folder_search
 from timetier.actors.runtime.ray_nodes import Machine
-from timetier.cluster.identity.folder_identity import open_identity
+from timetier.cluster.infra.folders.folder_identity import open_identity
 
 
 @pytest.mark.parametrize(("labels", "watched"), [({"zone": "c"}, {"spare"}), ({}, set())])

@@ -21,18 +21,18 @@ from timetier.actors.nodes.cold import are_mounted
 from timetier.actors.router import removals, startup
 from timetier.actors.router.actor import Router
 from timetier.actors.router.stub import RouterStub
-from timetier.cluster.config.model import Config, load_config
-from timetier.cluster.config.placement import NodePlace
+from timetier.cluster.base.support.task_runner import TaskRunner
 from timetier.cluster.errors import ConfigError, InvalidRequest, TimeTierError, Unavailable
-from timetier.cluster.identity.folder_identity import Refused, open_identity
-from timetier.cluster.placement.address import Address
-from timetier.cluster.placement.rebalancing import Rebalancing
-from timetier.cluster.placement.static_map import load_map
-from timetier.cluster.placement.topology import Topology
-from timetier.cluster.router import long_polls
-from timetier.cluster.router.state.router_state import RouterState
-from timetier.cluster.router.state.sink_history import MAX_RUNS
-from timetier.cluster.support.task_runner import TaskRunner
+from timetier.cluster.infra.folders.folder_identity import Refused, open_identity
+from timetier.cluster.model.config.model import Config, load_config
+from timetier.cluster.model.config.placement import NodePlace
+from timetier.cluster.model.placement.address import Address
+from timetier.cluster.model.placement.rebalancing import Rebalancing
+from timetier.cluster.model.placement.static_map import load_map
+from timetier.cluster.model.placement.topology import Topology
+from timetier.cluster.operations.router import long_polls
+from timetier.cluster.operations.router.state.router_state import RouterState
+from timetier.cluster.operations.router.state.sink_history import MAX_RUNS
 
 
 def open_state(folder: Path, config: Config | None = None) -> RouterState:

@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 from support import virtual_time
 from timetier.actors.router.backup_runs import RETRIES_S, SILENT_S, BackupRuns
-from timetier.cluster.config.model import load_config
-from timetier.cluster.dashboard.backups import BackupLog
+from timetier.cluster.base.status.backups import EMPTY, BackupUpdate
+from timetier.cluster.base.status.job_states import FAILED, INTERRUPTED, RUNNING, SUCCEEDED
+from timetier.cluster.base.support.counters import Counters
 from timetier.cluster.errors import ConfigError
-from timetier.cluster.router.scheduler import JOB, TASK
-from timetier.cluster.router.state.router_state import RouterState
-from timetier.cluster.status.backups import EMPTY, BackupUpdate
-from timetier.cluster.status.job_states import FAILED, INTERRUPTED, RUNNING, SUCCEEDED
-from timetier.cluster.support.counters import Counters
+from timetier.cluster.model.config.model import load_config
+from timetier.cluster.operations.dashboard.backups import BackupLog
+from timetier.cluster.operations.router.scheduler import JOB, TASK
+from timetier.cluster.operations.router.state.router_state import RouterState
 
 PLACE = "s3://bucket/folder"
 URI = "s3://KEY1:word1@bucket/folder"

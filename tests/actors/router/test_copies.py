@@ -25,15 +25,15 @@ from timetier.actors.router.machines import Machines
 from timetier.actors.router.register import Read, Write
 from timetier.actors.router.sink_jobs import SinkOptions
 from timetier.actors.router.stub import TOPOLOGY_FILE
-from timetier.cluster.config.model import Config, TableConfig, ZonesConfig
-from timetier.cluster.config.placement import NodePlace
 from timetier.cluster.errors import OutcomeUnknown, Unavailable
-from timetier.cluster.identity.folder_identity import open_identity
-from timetier.cluster.placement.address import Address
-from timetier.cluster.placement.rebalancing import Rebalancing
-from timetier.cluster.placement.topology import Topology
-from timetier.cluster.placement.topology_codec import encode_topology_file
-from timetier.cluster.router.state.router_state import RouterState
+from timetier.cluster.infra.folders.folder_identity import open_identity
+from timetier.cluster.model.config.model import Config, TableConfig, ZonesConfig
+from timetier.cluster.model.config.placement import NodePlace
+from timetier.cluster.model.placement.address import Address
+from timetier.cluster.model.placement.rebalancing import Rebalancing
+from timetier.cluster.model.placement.topology import Topology
+from timetier.cluster.model.placement.topology_codec import encode_topology_file
+from timetier.cluster.operations.router.state.router_state import RouterState
 
 pytestmark = pytest.mark.long
 

@@ -21,10 +21,10 @@ from timetier.actors.client import connection
 from timetier.actors.monitoring.alarms import alarms_of
 from timetier.actors.router import prefix_watch
 from timetier.actors.router.prefix_watch import PrefixWatch
-from timetier.cluster.carriers.base import Carrier
-from timetier.cluster.scripting.drive import run_from_thread
-from timetier.cluster.scripting.view import View
-from timetier.cluster.support.task_runner import TaskRunner
+from timetier.cluster.base.support.task_runner import TaskRunner
+from timetier.cluster.infra.carriers.base import Carrier
+from timetier.cluster.infra.scripting.drive import run_from_thread
+from timetier.cluster.infra.scripting.view import View
 from timetier.jobs.commands import adopt, common
 from timetier.jobs.commands.common import ClusterOptions
 

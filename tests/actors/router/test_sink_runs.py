@@ -15,18 +15,18 @@ from support.statuses import actor_status, said
 from support.waiting import wait_for
 from timetier.actors.monitoring.alarms import alarms_of
 from timetier.actors.router.sink_jobs import SinkOptions
-from timetier.cluster.config.model import Config, SinkConfig, TableConfig, load_config
-from timetier.cluster.config.schedule import Schedule
+from timetier.cluster.base.status.job_states import FAILED, INTERRUPTED, RUNNING, SUCCEEDED
+from timetier.cluster.base.status.sink_runs import SinkFigures, SinkRun, SinkRunOptions
+from timetier.cluster.base.support.counters import Counters
+from timetier.cluster.base.support.error_reasons import root_cause
 from timetier.cluster.errors import InvalidRequest, Unavailable
-from timetier.cluster.router.sink_alarms import alarm_of
-from timetier.cluster.router.sink_runs import ORPHAN_SILENT_S, SILENT_S, SinkRuns, run_name
-from timetier.cluster.router.state.router_state import RouterState
-from timetier.cluster.router.state.sink_history import MAX_RUNS
-from timetier.cluster.sink.report import SinkReport
-from timetier.cluster.status.job_states import FAILED, INTERRUPTED, RUNNING, SUCCEEDED
-from timetier.cluster.status.sink_runs import SinkFigures, SinkRun, SinkRunOptions
-from timetier.cluster.support.counters import Counters
-from timetier.cluster.support.error_reasons import root_cause
+from timetier.cluster.model.config.model import Config, SinkConfig, TableConfig, load_config
+from timetier.cluster.model.config.schedule import Schedule
+from timetier.cluster.operations.router.sink_alarms import alarm_of
+from timetier.cluster.operations.router.sink_runs import ORPHAN_SILENT_S, SILENT_S, SinkRuns, run_name
+from timetier.cluster.operations.router.state.router_state import RouterState
+from timetier.cluster.operations.router.state.sink_history import MAX_RUNS
+from timetier.cluster.operations.sink.report import SinkReport
 
 
 class RayJobs:

@@ -17,13 +17,13 @@ from timetier.actors.router import service as router_service
 from timetier.actors.router import startup
 from timetier.actors.router.actor import Router
 from timetier.actors.router.storage_access import StorageAccess
-from timetier.cluster.carriers.base import Carrier
-from timetier.cluster.carriers.direct import DirectServer
-from timetier.cluster.config.model import load_config
+from timetier.cluster.base.support import task_runner
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.messages import Message, Ping, Pong
-from timetier.cluster.scripting.view import View
-from timetier.cluster.support import task_runner
+from timetier.cluster.infra.carriers.base import Carrier
+from timetier.cluster.infra.carriers.direct import DirectServer
+from timetier.cluster.infra.scripting.view import View
+from timetier.cluster.model.config.model import load_config
+from timetier.cluster.model.messages import Message, Ping, Pong
 
 
 def test_the_router_reaches_a_node_that_registers_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,10 +10,10 @@ import pytest
 from timetier.actors.nodes.cold import _claim
 from timetier.actors.runtime.local_ray import LocalRay, find_local_ray, remark_on_copy, stop_local_ray
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.identity.sockets import socket_path
-from timetier.cluster.placement.address import Address
-from timetier.cluster.placement.topology_codec import decode_topology_file, encode_topology_file
-from timetier.cluster.router.state.router_state import RouterState
+from timetier.cluster.infra.folders.sockets import socket_path
+from timetier.cluster.model.placement.address import Address
+from timetier.cluster.model.placement.topology_codec import decode_topology_file, encode_topology_file
+from timetier.cluster.operations.router.state.router_state import RouterState
 
 
 @pytest.mark.parametrize("copied", [["ray"], ["ray/head.json", "ray/token"]])

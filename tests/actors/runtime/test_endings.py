@@ -12,7 +12,7 @@ from timetier.actors.runtime import endings
 from timetier.actors.runtime.endings import DOWN, SIGNAL, crash_reason, crashes_folder, keep_logs, note_start
 from timetier.actors.runtime.local_ray import LocalRay, find_local_ray, last_ending, note_ending, stop_local_ray
 from timetier.actors.runtime.processes import start_time
-from timetier.cluster.status.cluster import ClusterEnd
+from timetier.cluster.base.status.cluster import ClusterEnd
 from timetier.jobs.commands.endings import ending_lines, local_history, not_running_text
 
 NO_PID = 2**22 + 1

@@ -12,7 +12,7 @@ from timetier.actors.router.actor import Router
 from timetier.actors.runtime import actor_classes, environments
 from timetier.actors.runtime.actor_classes import remote_class
 from timetier.actors.runtime.environments import Environment, note_environment, read_record
-from timetier.cluster.support.own_folder import OwnFolder
+from timetier.cluster.base.support.own_folder import OwnFolder
 
 OLD, NEW = Environment("/old/bin/python", "0.9.0"), Environment("/new/bin/python", "0.10.0")
 REBUILT = Environment("/rebuilt/bin/python", "0.9.0")

@@ -11,11 +11,11 @@ from support.statuses import alarm_about, status_with
 from timetier.actors.monitoring.cluster_metrics import ClusterMetrics
 from timetier.actors.runtime.metric_texts import METRICS, describe
 from timetier.actors.runtime.metrics import LatencyExporter
-from timetier.cluster.admin.tiers import Survey, TableTiers
-from timetier.cluster.config.model import NetworkConfig
-from timetier.cluster.config.tls import certificate_ends_at
-from timetier.cluster.support.latencies import Latencies
-from timetier.cluster.timelines.ages import BINS
+from timetier.cluster.base.support.latencies import Latencies
+from timetier.cluster.infra.carriers.tls import certificate_ends_at
+from timetier.cluster.model.config.model import NetworkConfig
+from timetier.cluster.model.timelines.ages import BINS
+from timetier.cluster.operations.admin.tiers import Survey, TableTiers
 
 ROOT = Path(__file__).parents[3]
 AUTHORITY_PEM = """\

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 from ray import exceptions
+from timetier.cluster.base.support.error_reasons import root_cause
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.support.error_reasons import root_cause
 
 RAW = 'RpcError: RPC error: Socket closed rpc_code: 14 {"worker": "0a1b"}\nmore'
 

@@ -19,8 +19,8 @@ from timetier.actors.runtime import local_ray
 from timetier.actors.runtime.local_ray import find_local_ray, start_local_ray, stop_local_ray
 from timetier.actors.runtime.processes import start_time
 from timetier.actors.runtime.ray_internals import with_listen_port
+from timetier.cluster.base.support.system_calls import has_lost_a_child
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.support.system_calls import has_lost_a_child
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 

@@ -20,8 +20,8 @@ from timetier.actors.router.stub import RouterStub
 from timetier.actors.runtime.processes import send_signal, start_time
 from timetier.actors.runtime.ray_internals import named_actors, report_worker_end
 from timetier.actors.runtime.stranded_actors import restart_stranded, restart_stranded_from_head
+from timetier.cluster.base.support.task_runner import TaskRunner
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.support.task_runner import TaskRunner
 
 
 def test_an_actor_that_is_alive_on_a_machine_that_is_gone_is_restarted_once(

@@ -17,10 +17,10 @@ from timetier.actors.control.scale import scale_cluster
 from timetier.actors.lifecycle.actor_calls import running_actors
 from timetier.actors.monitoring.status import cluster_status
 from timetier.actors.scaling.autoscaler import start_autoscaler, stop_autoscaler
-from timetier.cluster.config.model import CacheRange, Config, load_config
+from timetier.cluster.base.status.scaling import AutoscalerStatus
 from timetier.cluster.errors import InvalidRequest
-from timetier.cluster.scaling.cache_load import ScalingRules
-from timetier.cluster.status.scaling import AutoscalerStatus
+from timetier.cluster.model.config.model import CacheRange, Config, load_config
+from timetier.cluster.operations.scaling.cache_load import ScalingRules
 
 from ...helpers.on_ray.read_load import ReadLoad
 

@@ -9,9 +9,9 @@ from typing import Any, cast
 from support.client_settings import client_settings
 from support.topologies import small_topology
 from timetier.actors.scaling.bucket_mover import BucketMover
-from timetier.cluster.placement.rebalancing import Rebalancing
-from timetier.cluster.scripting.view import View
-from timetier.cluster.support.task_runner import TaskRunner
+from timetier.cluster.base.support.task_runner import TaskRunner
+from timetier.cluster.infra.scripting.view import View
+from timetier.cluster.model.placement.rebalancing import Rebalancing
 
 
 class Store:

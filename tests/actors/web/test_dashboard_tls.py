@@ -9,9 +9,9 @@ import subprocess
 import aiohttp
 import pytest
 from timetier.actors.web.dashboard_site import DashboardSite
-from timetier.cluster.config.model import DashboardConfig
+from timetier.cluster.api.http.gateway.tls import Certificate
 from timetier.cluster.errors import ConfigError
-from timetier.cluster.http.gateway.tls import Certificate
+from timetier.cluster.model.config.model import DashboardConfig
 
 TOKEN = "0123456789abcdef0123456789abcdef"
 NEW = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=d -keyout d.key -out d.pem"

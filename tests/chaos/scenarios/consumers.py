@@ -6,8 +6,8 @@ from contextlib import closing, suppress
 from typing import Any
 
 from timetier import Consumer, OnceKey, Table, Unavailable
-from timetier.cluster.client.sync_store import run_script
-from timetier.cluster.consumers.groups import Group
+from timetier.cluster.access.consumers.groups import Group
+from timetier.cluster.api.client.sync_store import run_script
 
 from ...helpers.support.copies import Copy, apply_change, copy_of
 from ..outcomes import is_transient

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from timetier import BadValue, Change, Item, Table, Unavailable, to_json
-from timetier.cluster.client.sync_store import Watch
-from timetier.cluster.keys import MAX_VALUE_BYTES
+from timetier.cluster.api.client.sync_store import Watch
+from timetier.cluster.model.keys import MAX_VALUE_BYTES
 
 from ..follower import Follower
 from ..settings import PRIVATE, SINK_BEFORE, TIMESTAMPS

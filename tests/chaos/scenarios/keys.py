@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from timetier import Batch, ItemExists, KeyReused, OutcomeUnknown
-from timetier.cluster.keys import MAX_VALUE_BYTES
+from timetier.cluster.model.keys import MAX_VALUE_BYTES
 
 from ..outcomes import is_transient
 from ..settings import PRIVATE, SECTIONS

@@ -8,15 +8,15 @@ from pathlib import Path
 from random import Random
 
 from timetier import TimeTierError
-from timetier.cluster.admin.losses import LossReport, find_losses, mark_mended
-from timetier.cluster.keys import split_timeline, timeline_key
-from timetier.cluster.replica.state.engine import RowsUnreadable
-from timetier.cluster.replica.state.row_kinds import end_of
-from timetier.cluster.replica.state.rows import meta_key
-from timetier.cluster.replica.upkeep.gaps import note_gaps
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.storage.rocksdb.engine import RocksEngine
-from timetier.cluster.support.key_ranges import KeyRange
+from timetier.cluster.base.support.key_ranges import KeyRange
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.model.keys import split_timeline, timeline_key
+from timetier.cluster.nodes.replica.state.engine import RowsUnreadable
+from timetier.cluster.nodes.replica.state.row_kinds import end_of
+from timetier.cluster.nodes.replica.state.rows import meta_key
+from timetier.cluster.nodes.replica.upkeep.gaps import note_gaps
+from timetier.cluster.nodes.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.operations.admin.losses import LossReport, find_losses, mark_mended
 
 from clusters.clocked_cluster import ClockedCluster
 

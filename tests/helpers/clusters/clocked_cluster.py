@@ -11,21 +11,21 @@ from typing import Any, TypeVar
 
 import msgspec
 from support import virtual_time
-from timetier.cluster.carriers.base import Handler
-from timetier.cluster.catalog.horizon_lowering import lower_horizons
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.keys import timeline_key
-from timetier.cluster.messages import Message, PeerBatch, SingleMessage
-from timetier.cluster.placement.rebalancing import Rebalancing
-from timetier.cluster.placement.topology import Restoring, TablePolicy
-from timetier.cluster.scaling.mover import Mover, move_buckets
-from timetier.cluster.scaling.placement_log import change, to_groups
-from timetier.cluster.scripting.clocks import read_clocks
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.scripting.effects import Script
-from timetier.cluster.sink.plan import chosen_cut_offs
-from timetier.cluster.sink.script import SinkReport, TableSink, sink
-from timetier.cluster.timelines.version_bases import with_base
+from timetier.cluster.access.catalog.horizon_lowering import lower_horizons
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.infra.carriers.base import Handler
+from timetier.cluster.infra.scripting.clocks import read_clocks
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.infra.scripting.effects import Script
+from timetier.cluster.model.keys import timeline_key
+from timetier.cluster.model.messages import Message, PeerBatch, SingleMessage
+from timetier.cluster.model.placement.rebalancing import Rebalancing
+from timetier.cluster.model.placement.topology import Restoring, TablePolicy
+from timetier.cluster.model.timelines.version_bases import with_base
+from timetier.cluster.operations.scaling.mover import Mover, move_buckets
+from timetier.cluster.operations.scaling.placement_log import change, to_groups
+from timetier.cluster.operations.sink.plan import chosen_cut_offs
+from timetier.cluster.operations.sink.script import SinkReport, TableSink, sink
 
 from clusters.in_process import InProcessCluster, Node
 from clusters.storage_cluster import DAY_US, topology

@@ -14,10 +14,10 @@ from fakes.cold_model import cold_file, topology
 from fakes.memory_network import MemoryNetwork
 from support import virtual_time
 from support.waiting import wait_for
-from timetier.cluster.blocks.block import checksum, read_index
-from timetier.cluster.cold.file_system import SystemFiles
-from timetier.cluster.cold.service import ColdService
-from timetier.cluster.messages import BlockRead, FileWrite, FileWritten, Message
+from timetier.cluster.model.blocks.block import checksum, read_index
+from timetier.cluster.model.messages import BlockRead, FileWrite, FileWritten, Message
+from timetier.cluster.nodes.cold.file_system import SystemFiles
+from timetier.cluster.nodes.cold.service import ColdService
 
 from clusters.cold_node import start_cold_node
 

@@ -7,9 +7,9 @@ from typing import Any
 
 from fakes.memory_network import MemoryNetwork
 from support import virtual_time
-from timetier.cluster.cold.service import ColdService
-from timetier.cluster.placement.topology import Topology
-from timetier.cluster.support.counters import Counters
+from timetier.cluster.base.support.counters import Counters
+from timetier.cluster.model.placement.topology import Topology
+from timetier.cluster.nodes.cold.service import ColdService
 
 
 async def start_cold_node(

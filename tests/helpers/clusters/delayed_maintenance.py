@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from timetier.cluster.storage.maintenance_task import MaintenanceTask
+from timetier.cluster.nodes.storage.maintenance_task import MaintenanceTask
 
 DELAY_S = 0.15  # for the first replica; the others take two and three times as long, so that they differ meanwhile
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import shutil
 from collections.abc import Awaitable, Callable
 
-from timetier.cluster.cold.disk_markers import MARKER_FILE
-from timetier.cluster.messages import DiskReplace, Message, Pong
+from timetier.cluster.model.messages import DiskReplace, Message, Pong
+from timetier.cluster.nodes.cold.disk_markers import MARKER_FILE
 
 from clusters.cold_group import ColdGroup
 

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from support.markers import disk_bytes, files_with
 from support.waiting import wait_for
-from timetier.cluster.keys import item_key, timeline_key
-from timetier.cluster.messages import OK, PUT, WIPE, Purge, Purged, Write, Written, pack_i64, pack_u32, unpack_i64
-from timetier.cluster.storage import compactions, file_purger
-from timetier.cluster.storage.rocksdb.engine import RocksEngine
-from timetier.cluster.storage.rocksdb.garbage import END, KeyRange
+from timetier.cluster.model.keys import item_key, timeline_key
+from timetier.cluster.model.messages import OK, PUT, WIPE, Purge, Purged, Write, Written, pack_i64, pack_u32, unpack_i64
+from timetier.cluster.nodes.storage import compactions, file_purger
+from timetier.cluster.nodes.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.nodes.storage.rocksdb.garbage import END, KeyRange
 
 from clusters.storage_cluster import BUCKETS, StorageCluster
 

@@ -13,20 +13,20 @@ from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 from support import virtual_time
-from timetier.cluster.backup.erasure_files import DRILL, REPLACEMENT
-from timetier.cluster.backup.erasure_folders import RecordFolders
-from timetier.cluster.backup.leases import is_lease
-from timetier.cluster.backup.reader import complete_backups, find_backup
-from timetier.cluster.backup.restore import restore_backup
-from timetier.cluster.backup.restore_calls import RestoreSettings
-from timetier.cluster.backup.table_restore import TableChoice, restore_table
-from timetier.cluster.backup.take_over import plan_take_over, take_over
-from timetier.cluster.backup.target import Target
-from timetier.cluster.config.model import BackupConfig, Config
 from timetier.cluster.errors import Rejected
-from timetier.cluster.placement.topology import BEGINNING, Restoring
-from timetier.cluster.scripting.shares import Connection, Runner
-from timetier.cluster.timelines.version_bases import with_base
+from timetier.cluster.infra.scripting.shares import Connection, Runner
+from timetier.cluster.model.config.model import BackupConfig, Config
+from timetier.cluster.model.placement.topology import BEGINNING, Restoring
+from timetier.cluster.model.timelines.version_bases import with_base
+from timetier.cluster.operations.backup.archive.erasure_files import DRILL, REPLACEMENT
+from timetier.cluster.operations.backup.archive.erasure_folders import RecordFolders
+from timetier.cluster.operations.backup.archive.leases import is_lease
+from timetier.cluster.operations.backup.archive.reader import complete_backups, find_backup
+from timetier.cluster.operations.backup.archive.target import Target
+from timetier.cluster.operations.backup.restore.restore import restore_backup
+from timetier.cluster.operations.backup.restore.restore_calls import RestoreSettings
+from timetier.cluster.operations.backup.restore.table_restore import TableChoice, restore_table
+from timetier.cluster.operations.backup.restore.take_over import plan_take_over, take_over
 from timetier.jobs.backup import run_backup
 
 from clusters.many_groups import ManyGroups

@@ -10,11 +10,11 @@ from fakes.cold_model import cold_file, topology
 from fakes.memory_network import MemoryNetwork
 from support import virtual_time
 from support.waiting import wait_for
-from timetier.cluster.blocks.block import checksum, read_index
-from timetier.cluster.cold.repair_log import LOG_NAME
-from timetier.cluster.cold.scrubber import ScrubSettings
-from timetier.cluster.cold.service import ColdService
-from timetier.cluster.messages import BlockRead, FileWrite, Message, Pong, ScrubNow
+from timetier.cluster.model.blocks.block import checksum, read_index
+from timetier.cluster.model.messages import BlockRead, FileWrite, Message, Pong, ScrubNow
+from timetier.cluster.nodes.cold.repair_log import LOG_NAME
+from timetier.cluster.nodes.cold.scrubber import ScrubSettings
+from timetier.cluster.nodes.cold.service import ColdService
 
 from clusters.cold_node import start_cold_node
 

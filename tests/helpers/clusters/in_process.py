@@ -13,21 +13,21 @@ from fakes.memory_network import MemoryNetwork
 from fakes.memory_objects import MemoryObjects
 from support import virtual_time
 from support.waiting import TIMEOUT_S, wait_for
-from timetier.cluster.cache.service import CacheService
-from timetier.cluster.carriers.base import Handler
-from timetier.cluster.cold.object_service import ObjectColdService
-from timetier.cluster.cold.service import ColdService
-from timetier.cluster.cold_placement import ColdPlacement, ObjectPrefix
-from timetier.cluster.config.defaults import ERASE_WITHIN_S
-from timetier.cluster.config.model import StorageConfig
+from timetier.cluster.base.support.counters import Counters
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.identity.folder_identity import FolderGone, Identity, open_identity
-from timetier.cluster.messages import AskChosen, ChosenList
-from timetier.cluster.object_stores.store import ObjectStore
-from timetier.cluster.placement.topology import Topology
-from timetier.cluster.storage.service import StorageService
-from timetier.cluster.storage.version_memory import VersionMemory
-from timetier.cluster.support.counters import Counters
+from timetier.cluster.infra.carriers.base import Handler
+from timetier.cluster.infra.folders.folder_identity import FolderGone, Identity, open_identity
+from timetier.cluster.infra.object_stores.store import ObjectStore
+from timetier.cluster.model.config.defaults import ERASE_WITHIN_S
+from timetier.cluster.model.config.model import StorageConfig
+from timetier.cluster.model.messages import AskChosen, ChosenList
+from timetier.cluster.model.placement.cold_placement import ColdPlacement, ObjectPrefix
+from timetier.cluster.model.placement.topology import Topology
+from timetier.cluster.nodes.cache.service import CacheService
+from timetier.cluster.nodes.cold.object_service import ObjectColdService
+from timetier.cluster.nodes.cold.service import ColdService
+from timetier.cluster.nodes.storage.service import StorageService
+from timetier.cluster.nodes.storage.version_memory import VersionMemory
 
 Node = StorageService | ColdService | ObjectColdService | CacheService
 PREFIX = ObjectPrefix("memory://history/test")  # no client opens it: datasets would ask a real cloud for s3://

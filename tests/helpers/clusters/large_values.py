@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from random import Random
 
-from timetier.cluster.keys import parts_timeline, timeline_key
-from timetier.cluster.large.collector import Collector
-from timetier.cluster.transport.spans import TimelineSpan, count_span
+from timetier.cluster.access.large.collector import Collector
+from timetier.cluster.access.requests.spans import TimelineSpan, count_span
+from timetier.cluster.model.keys import parts_timeline, timeline_key
 
 from clusters.clocked_cluster import ClockedCluster
 

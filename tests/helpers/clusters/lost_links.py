@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Mapping
 from contextlib import closing
 
-from timetier.cluster.keys import bucket_of, bucket_prefix, system_timeline
-from timetier.cluster.replica.state.row_kinds import META
-from timetier.cluster.replica.state.rows import prefix_end, rows_prefix
-from timetier.cluster.replica.upkeep.gaps import note_gaps
-from timetier.cluster.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.model.keys import bucket_of, bucket_prefix, system_timeline
+from timetier.cluster.nodes.replica.state.row_kinds import META
+from timetier.cluster.nodes.replica.state.rows import prefix_end, rows_prefix
+from timetier.cluster.nodes.replica.upkeep.gaps import note_gaps
+from timetier.cluster.nodes.storage.rocksdb.engine import RocksEngine
 
 from clusters.bad_blocks import key_of
 from clusters.clocked_cluster import ClockedCluster

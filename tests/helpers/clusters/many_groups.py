@@ -13,24 +13,24 @@ from typing import Any, TypeVar
 
 from servers.paired_gateway import start_paired
 from support import virtual_time
-from timetier.cluster.carriers.base import Handler
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.gateway import GatewayConfig
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.api.http.client.store import RemoteStore, connect
+from timetier.cluster.api.http.gateway.rights import ALL_TABLES, VERBS, Rights
+from timetier.cluster.api.http.gateway.server import Gateway
+from timetier.cluster.api.http.gateway.tokens import create_token
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.http.client.store import RemoteStore, connect
-from timetier.cluster.http.gateway.rights import ALL_TABLES, VERBS, Rights
-from timetier.cluster.http.gateway.server import Gateway
-from timetier.cluster.http.gateway.tokens import create_token
-from timetier.cluster.keys import bucket_of, timeline_key
-from timetier.cluster.messages import Message, Ping
-from timetier.cluster.placement.rebalancing import Rebalancing
-from timetier.cluster.placement.routing import Routing
-from timetier.cluster.scaling.mover import Mover, move_buckets
-from timetier.cluster.scaling.placement_log import change, to_groups
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.scripting.effects import Script
-from timetier.cluster.sink.plan import chosen_cut_offs
-from timetier.cluster.sink.script import TableSink, sink
+from timetier.cluster.infra.carriers.base import Handler
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.infra.scripting.effects import Script
+from timetier.cluster.model.config.gateway import GatewayConfig
+from timetier.cluster.model.keys import bucket_of, timeline_key
+from timetier.cluster.model.messages import Message, Ping
+from timetier.cluster.model.placement.rebalancing import Rebalancing
+from timetier.cluster.model.placement.routing import Routing
+from timetier.cluster.operations.scaling.mover import Mover, move_buckets
+from timetier.cluster.operations.scaling.placement_log import change, to_groups
+from timetier.cluster.operations.sink.plan import chosen_cut_offs
+from timetier.cluster.operations.sink.script import TableSink, sink
 
 from clusters.in_process import InProcessCluster, Node
 from clusters.storage_cluster import POLICY, topology

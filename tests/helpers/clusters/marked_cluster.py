@@ -9,11 +9,11 @@ from random import Random
 from typing import Any
 
 import pyarrow as pa
-from timetier.cluster.keys import item_key
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.scripting.effects import Script
-from timetier.cluster.sink.plan import CutOffs
-from timetier.cluster.sink.script import SinkReport, TableSink, sink
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.infra.scripting.effects import Script
+from timetier.cluster.model.keys import item_key
+from timetier.cluster.operations.sink.plan import CutOffs
+from timetier.cluster.operations.sink.script import SinkReport, TableSink, sink
 
 from clusters.scripted_cluster import SINK, ScriptedCluster
 

@@ -12,13 +12,13 @@ from typing import Any, Self
 
 from fakes.memory_objects import MemoryObjects
 from support.seeds import new_name
-from timetier.cluster.cold_placement import ObjectPrefix
-from timetier.cluster.placement.cold_rebalancing import finished
-from timetier.cluster.placement.topology import Topology
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.scripting.view import View
-from timetier.cluster.sink.block_moves import move_blocks
-from timetier.cluster.sink.ownership import claim_prefix
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.infra.scripting.view import View
+from timetier.cluster.model.placement.cold_placement import ObjectPrefix
+from timetier.cluster.model.placement.cold_rebalancing import finished
+from timetier.cluster.model.placement.topology import Topology
+from timetier.cluster.operations.sink.block_moves import move_blocks
+from timetier.cluster.operations.sink.ownership import claim_prefix
 
 from clusters.scripted_cluster import SINK, ScriptedCluster
 

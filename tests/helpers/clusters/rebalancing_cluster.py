@@ -10,14 +10,14 @@ from random import Random
 import msgspec
 from fakes.memory_network import MemoryCarrier
 from support.client_settings import client_settings
-from timetier.cluster.messages import Message
-from timetier.cluster.placement.rebalancing import Rebalancing, moving_buckets
-from timetier.cluster.placement.routing import Routing
-from timetier.cluster.placement.topology import Topology
-from timetier.cluster.scaling.mover import Mover, MoveSettings
-from timetier.cluster.scaling.placement_log import change, to_groups
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.scripting.view import View
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.infra.scripting.view import View
+from timetier.cluster.model.messages import Message
+from timetier.cluster.model.placement.rebalancing import Rebalancing, moving_buckets
+from timetier.cluster.model.placement.routing import Routing
+from timetier.cluster.model.placement.topology import Topology
+from timetier.cluster.operations.scaling.mover import Mover, MoveSettings
+from timetier.cluster.operations.scaling.placement_log import change, to_groups
 
 from clusters.scripted_cluster import ScriptedCluster
 

@@ -13,9 +13,9 @@ from support import virtual_time
 from support.markers import files_with, marker
 from support.seeds import seeded
 from support.waiting import wait_for
-from timetier.cluster.keys import item_key
-from timetier.cluster.messages import AskCheckpointPiece, Purge
-from timetier.cluster.storage.service import StorageService
+from timetier.cluster.model.keys import item_key
+from timetier.cluster.model.messages import AskCheckpointPiece, Purge
+from timetier.cluster.nodes.storage.service import StorageService
 
 from clusters.in_process import small_config
 from clusters.scripted_cluster import ScriptedCluster

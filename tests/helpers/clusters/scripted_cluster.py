@@ -12,25 +12,25 @@ from typing import Self
 from support.client_settings import client_settings
 from support.read_answers import keys_of
 from support.verifying import verify_replicas
-from timetier.cluster.admin.verify import VerifyReport
-from timetier.cluster.backup.restore_calls import RestoreSettings
-from timetier.cluster.config.defaults import ERASE_WITHIN_S
-from timetier.cluster.config.model import load_config
-from timetier.cluster.keys import split_timeline, timeline_key, timestamp_floor
-from timetier.cluster.messages import DELETE, ERASE, PUT, WIPE
-from timetier.cluster.placement.topology import TablePolicy
-from timetier.cluster.router.state.router_state import RouterState
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.scripting.view import View
-from timetier.cluster.sink.plan import CutOffs
-from timetier.cluster.sink.report import SinkReport
-from timetier.cluster.sink.run import TableSink
-from timetier.cluster.sink.script import sink
-from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.timelines.deleted_spans import span_key
-from timetier.cluster.transport.pages import to_pages
-from timetier.cluster.transport.read_requests import ReadQueries, ReadQuery
-from timetier.cluster.transport.reads_and_writes import WriteRequest, read_pages, write
+from timetier.cluster.access.requests.pages import to_pages
+from timetier.cluster.access.requests.read_requests import ReadQueries, ReadQuery
+from timetier.cluster.access.requests.reads_and_writes import WriteRequest, read_pages, write
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.infra.scripting.view import View
+from timetier.cluster.model.config.defaults import ERASE_WITHIN_S
+from timetier.cluster.model.config.model import load_config
+from timetier.cluster.model.keys import split_timeline, timeline_key, timestamp_floor
+from timetier.cluster.model.messages import DELETE, ERASE, PUT, WIPE
+from timetier.cluster.model.placement.topology import TablePolicy
+from timetier.cluster.model.timelines.deleted_spans import span_key
+from timetier.cluster.operations.admin.verify import VerifyReport
+from timetier.cluster.operations.backup.restore.restore_calls import RestoreSettings
+from timetier.cluster.operations.router.state.router_state import RouterState
+from timetier.cluster.operations.sink.plan import CutOffs
+from timetier.cluster.operations.sink.report import SinkReport
+from timetier.cluster.operations.sink.run import TableSink
+from timetier.cluster.operations.sink.script import sink
+from timetier.cluster.operations.sink.settings import SinkSettings
 
 from clusters.in_process import InProcessCluster
 from clusters.storage_cluster import topology

@@ -9,13 +9,13 @@ from typing import Any, Self
 import msgspec
 from support.topologies import small_topology
 from support.waiting import wait_for
-from timetier.cluster.cold.file_system import SystemFiles
-from timetier.cluster.cold.service import ColdService
-from timetier.cluster.config.defaults import ERASE_WITHIN_S
-from timetier.cluster.config.model import StorageConfig
-from timetier.cluster.messages import PUT, Write, Written, pack_i64, pack_u32, unpack_i64
-from timetier.cluster.placement.topology import TablePolicy, Topology
-from timetier.cluster.storage.service import StorageService
+from timetier.cluster.model.config.defaults import ERASE_WITHIN_S
+from timetier.cluster.model.config.model import StorageConfig
+from timetier.cluster.model.messages import PUT, Write, Written, pack_i64, pack_u32, unpack_i64
+from timetier.cluster.model.placement.topology import TablePolicy, Topology
+from timetier.cluster.nodes.cold.file_system import SystemFiles
+from timetier.cluster.nodes.cold.service import ColdService
+from timetier.cluster.nodes.storage.service import StorageService
 
 from clusters.in_process import InProcessCluster, small_config
 

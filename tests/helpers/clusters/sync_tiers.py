@@ -18,19 +18,19 @@ from support.blocking_loop import BlockingLoop, NoThread
 from support.client_settings import client_settings
 from support.seeds import new_name
 from support.waiting import wait_for
-from timetier.cluster.cache.service import CacheService
-from timetier.cluster.client.loop_thread import LoopThread
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.sync_store import Store, Table
-from timetier.cluster.cold.service import ColdService
-from timetier.cluster.cold_placement import ObjectPrefix
-from timetier.cluster.object_stores.store import ObjectStore
-from timetier.cluster.placement.topology import TablePolicy
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.scripting.view import View
-from timetier.cluster.sink.plan import chosen_cut_offs
-from timetier.cluster.sink.script import SinkReport, TableSink, sink
-from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.api.client.loop_thread import LoopThread
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.api.client.sync_store import Store, Table
+from timetier.cluster.infra.object_stores.store import ObjectStore
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.infra.scripting.view import View
+from timetier.cluster.model.placement.cold_placement import ObjectPrefix
+from timetier.cluster.model.placement.topology import TablePolicy
+from timetier.cluster.nodes.cache.service import CacheService
+from timetier.cluster.nodes.cold.service import ColdService
+from timetier.cluster.operations.sink.plan import chosen_cut_offs
+from timetier.cluster.operations.sink.script import SinkReport, TableSink, sink
+from timetier.cluster.operations.sink.settings import SinkSettings
 
 from clusters.in_process import PREFIX
 from clusters.storage_cluster import StorageCluster

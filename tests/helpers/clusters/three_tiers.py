@@ -8,15 +8,15 @@ from typing import Self
 
 from fakes.client_model import PATIENT, FixedSource
 from support.waiting import wait_for
-from timetier.cluster.cache.service import CacheService
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.table import AsyncTable
-from timetier.cluster.cold.service import ColdService
-from timetier.cluster.placement.topology import TablePolicy, Topology
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.sink.plan import chosen_cut_offs
-from timetier.cluster.sink.script import SinkReport, TableSink, sink
-from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.api.client.table import AsyncTable
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.model.placement.topology import TablePolicy, Topology
+from timetier.cluster.nodes.cache.service import CacheService
+from timetier.cluster.nodes.cold.service import ColdService
+from timetier.cluster.operations.sink.plan import chosen_cut_offs
+from timetier.cluster.operations.sink.script import SinkReport, TableSink, sink
+from timetier.cluster.operations.sink.settings import SinkSettings
 
 from clusters.storage_cluster import DAY_US, StorageCluster, topology
 

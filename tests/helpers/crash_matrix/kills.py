@@ -20,14 +20,14 @@ from pathlib import Path
 from servers.minio_server import Minio
 from support.seeds import seeded
 from timetier.benchmarks.harness.nodes import NodeProcesses, open_store
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import Config
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.scripting.effects import Script
-from timetier.cluster.sink.plan import chosen_cut_offs
-from timetier.cluster.sink.script import SinkReport, TableSink, sink
-from timetier.cluster.sink.settings import SinkSettings, settings_of
-from timetier.cluster.sink.storage_calls import strong_links
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.infra.scripting.effects import Script
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.operations.sink.plan import chosen_cut_offs
+from timetier.cluster.operations.sink.script import SinkReport, TableSink, sink
+from timetier.cluster.operations.sink.settings import SinkSettings, settings_of
+from timetier.cluster.operations.sink.storage_calls import strong_links
 
 from crash_matrix.steps import describe
 

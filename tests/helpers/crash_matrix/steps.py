@@ -21,11 +21,11 @@ from fakes.cold_model import BUCKETS, TABLE
 from fakes.object_world import MinioWorld
 from fakes.sink_world import SETTINGS, SinkWorld, Stepper, UnsyncedFiles
 from servers.minio_server import S3Server
-from timetier.cluster.blocks.erasure_rounds import run_timeline
-from timetier.cluster.keys import bucket_of, is_system, timeline_key
-from timetier.cluster.messages import DELETE, AskVersions, FileRemove, FileWrite, Write
-from timetier.cluster.scripting.effects import Call, Sleep
-from timetier.cluster.sink.report import SinkReport
+from timetier.cluster.infra.scripting.effects import Call, Sleep
+from timetier.cluster.model.blocks.erasure_rounds import run_timeline
+from timetier.cluster.model.keys import bucket_of, is_system, timeline_key
+from timetier.cluster.model.messages import DELETE, AskVersions, FileRemove, FileWrite, Write
+from timetier.cluster.operations.sink.report import SinkReport
 
 ENDED = "ended"  # its last effect was executed, but the result was never processed
 LATE = "late"  # its last messages arrive after the next run

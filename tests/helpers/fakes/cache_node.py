@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from timetier.cluster.cache.service import CacheService
-from timetier.cluster.messages import Message
+from timetier.cluster.model.messages import Message
+from timetier.cluster.nodes.cache.service import CacheService
 
 from fakes.memory_network import MemoryNetwork
 from fakes.storage_model import ModelGroup, topology

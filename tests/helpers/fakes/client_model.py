@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 
 from support.client_settings import client_settings
 from support.topologies import small_topology
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.sync_store import Store
-from timetier.cluster.keys import MIN_TIMESTAMP, item_key, split_item_key
-from timetier.cluster.messages import (
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.api.client.sync_store import Store
+from timetier.cluster.model.keys import MIN_TIMESTAMP, item_key, split_item_key
+from timetier.cluster.model.messages import (
     APPEND,
     CONFLICT,
     DELETE,
@@ -48,8 +48,8 @@ from timetier.cluster.messages import (
     unpack_i64,
     unpack_u32,
 )
-from timetier.cluster.placement.topology import TablePolicy, Topology
-from timetier.cluster.timelines.packed_items import Item
+from timetier.cluster.model.placement.topology import TablePolicy, Topology
+from timetier.cluster.model.timelines.packed_items import Item
 
 from fakes.memory_network import MemoryNetwork
 

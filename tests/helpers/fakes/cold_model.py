@@ -13,10 +13,11 @@ from random import Random
 
 from support.client_settings import client_settings
 from support.topologies import small_topology
-from timetier.cluster.blocks.block import DecodedBlock, FileBuilder
-from timetier.cluster.blocks.link import Block, Link, decode_link, evict_up_to, horizon_key
-from timetier.cluster.blocks.rows import Rows
-from timetier.cluster.keys import (
+from timetier.cluster.infra.scripting.view import View
+from timetier.cluster.model.blocks.block import DecodedBlock, FileBuilder
+from timetier.cluster.model.blocks.link import Block, Link, decode_link, evict_up_to, horizon_key
+from timetier.cluster.model.blocks.rows import Rows
+from timetier.cluster.model.keys import (
     MIN_TIMESTAMP,
     bucket_of,
     bucket_prefix,
@@ -30,7 +31,7 @@ from timetier.cluster.keys import (
     timeline_key,
     timestamp_floor,
 )
-from timetier.cluster.messages import (
+from timetier.cluster.model.messages import (
     CONFLICT,
     DELETE,
     OK,
@@ -65,11 +66,10 @@ from timetier.cluster.messages import (
     unpack_i64,
     unpack_u32,
 )
-from timetier.cluster.placement.routing import Routing
-from timetier.cluster.placement.topology import TablePolicy, Topology
-from timetier.cluster.scripting.view import View
-from timetier.cluster.sink.storage_calls import is_record
-from timetier.cluster.timelines.packed_items import Item
+from timetier.cluster.model.placement.routing import Routing
+from timetier.cluster.model.placement.topology import TablePolicy, Topology
+from timetier.cluster.model.timelines.packed_items import Item
+from timetier.cluster.operations.sink.storage_calls import is_record
 
 POLICY = TablePolicy(per_second=1, cold_after=100, window=50)
 TABLE = b"t"
@@ -362,7 +362,7 @@ def _scanned(
     next_cursor: bytes,
     now_us: int,
 ) -> Scanned:
-    from timetier.cluster.blocks.link import encode_link
+    from timetier.cluster.model.blocks.link import encode_link
 
     parts = list(parts)
     rows = [(key, row) for _, rows in parts for key, row in rows.items()]

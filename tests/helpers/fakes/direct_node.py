@@ -8,10 +8,10 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from support.waiting import TIMEOUT_S
-from timetier.cluster.carriers.direct import DirectCarrier, DirectServer, host_id
-from timetier.cluster.carriers.handshake import ClientHandshake
 from timetier.cluster.errors import VersionConflict
-from timetier.cluster.messages import (
+from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer, host_id
+from timetier.cluster.infra.carriers.handshake import ClientHandshake
+from timetier.cluster.model.messages import (
     BlockBytes,
     FileList,
     FileRemove,
@@ -21,7 +21,7 @@ from timetier.cluster.messages import (
     Pong,
     encode,
 )
-from timetier.cluster.placement.address import Address
+from timetier.cluster.model.placement.address import Address
 
 SECRET = b"0123456789abcdef0123456789abcdef"
 NODE = "storage-0-0"

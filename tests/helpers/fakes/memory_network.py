@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from timetier.cluster.carriers.base import CallError, Handler, Then, answer_frame, begin_task, decode_answer
 from timetier.cluster.errors import ProtocolError
-from timetier.cluster.messages import Message, encode
-from timetier.cluster.placement.address import Address
+from timetier.cluster.infra.carriers.base import CallError, Handler, Then, answer_frame, begin_task, decode_answer
+from timetier.cluster.model.messages import Message, encode
+from timetier.cluster.model.placement.address import Address
 
 MAX_HELD = 10_000  # messages on one held link; further ones are dropped
 

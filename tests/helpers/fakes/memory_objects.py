@@ -6,7 +6,14 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 
-from timetier.cluster.object_stores.store import LIST_PAGE, NoSuchKey, ObjectInfo, ObjectPart, Trouble, store_error
+from timetier.cluster.infra.object_stores.store import (
+    LIST_PAGE,
+    NoSuchKey,
+    ObjectInfo,
+    ObjectPart,
+    Trouble,
+    store_error,
+)
 
 Hook = Callable[[str, str], Awaitable[None]]  # gets the kind of the request and its key
 

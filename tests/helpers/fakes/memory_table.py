@@ -15,13 +15,13 @@ import pyarrow as pa
 import pyarrow.csv
 import pyarrow.ipc
 import pyarrow.parquet
-from timetier.cluster.catalog.owner_pages import OwnerFacts, OwnersPage
-from timetier.cluster.client.types import AddressLike, Put, PutLike
+from timetier.cluster.access.catalog.owner_pages import OwnerFacts, OwnersPage
+from timetier.cluster.access.requests.pages import Page
+from timetier.cluster.api.client.types import AddressLike, Put, PutLike
 from timetier.cluster.errors import ItemExists, VersionConflict, WriteManyError
-from timetier.cluster.keys import MIN_TIMESTAMP, owner_bytes
-from timetier.cluster.placement.topology import TablePolicy
-from timetier.cluster.timelines.packed_items import Item
-from timetier.cluster.transport.pages import Page
+from timetier.cluster.model.keys import MIN_TIMESTAMP, owner_bytes
+from timetier.cluster.model.placement.topology import TablePolicy
+from timetier.cluster.model.timelines.packed_items import Item
 from timetier.jobs.loading.load import LoadReport, load_file
 from timetier.jobs.loading.options import TimeOptions
 from timetier.jobs.loading.rows import Columns

@@ -10,18 +10,18 @@ from typing import Any, Self
 
 import msgspec
 from servers.minio_server import S3Server
-from timetier.cluster.blocks.block import DecodedBlock, decode_block, verify
-from timetier.cluster.blocks.link import Block
-from timetier.cluster.cold.object_service import ObjectColdService
-from timetier.cluster.cold.service import ColdService
-from timetier.cluster.cold_placement import ColdPlacement, ObjectPrefix
-from timetier.cluster.messages import AskFolderStamp, FolderStamp, Message
-from timetier.cluster.object_stores.cloud import open_store
-from timetier.cluster.object_stores.store import ObjectStore
-from timetier.cluster.placement.topology import Topology
-from timetier.cluster.scripting.effects import Script
-from timetier.cluster.sink.report import SinkReport
-from timetier.cluster.support.counters import Counters
+from timetier.cluster.base.support.counters import Counters
+from timetier.cluster.infra.object_stores.cloud import open_store
+from timetier.cluster.infra.object_stores.store import ObjectStore
+from timetier.cluster.infra.scripting.effects import Script
+from timetier.cluster.model.blocks.block import DecodedBlock, decode_block, verify
+from timetier.cluster.model.blocks.link import Block
+from timetier.cluster.model.messages import AskFolderStamp, FolderStamp, Message
+from timetier.cluster.model.placement.cold_placement import ColdPlacement, ObjectPrefix
+from timetier.cluster.model.placement.topology import Topology
+from timetier.cluster.nodes.cold.object_service import ObjectColdService
+from timetier.cluster.nodes.cold.service import ColdService
+from timetier.cluster.operations.sink.report import SinkReport
 
 from fakes.memory_objects import MemoryObjects
 from fakes.sink_world import SinkWorld, UnsyncedFiles

@@ -9,8 +9,8 @@ from functools import partial
 from typing import Any
 
 from clusters.many_groups import ManyGroups
-from timetier.cluster.messages import Message
-from timetier.cluster.scripting.shares import Connection, Runner, Share, Site
+from timetier.cluster.infra.scripting.shares import Connection, Runner, Share, Site
+from timetier.cluster.model.messages import Message
 
 from fakes.memory_network import MemoryCarrier
 

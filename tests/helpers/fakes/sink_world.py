@@ -16,19 +16,19 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from timetier.cluster.blocks.block import DecodedBlock, decode_block, verify
-from timetier.cluster.blocks.link import Block
-from timetier.cluster.carriers.base import CallError, Carrier
-from timetier.cluster.cold.file_system import SystemFiles
-from timetier.cluster.cold.service import ColdService
-from timetier.cluster.keys import MAX_TIMESTAMP, bucket_of, is_system
-from timetier.cluster.messages import Message, Write
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.scripting.effects import Call, CallFailed, Script, Sleep
-from timetier.cluster.sink.plan import CutOffs
-from timetier.cluster.sink.script import SinkReport, TableSink, sink
-from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.support.counters import Counters
+from timetier.cluster.base.support.counters import Counters
+from timetier.cluster.infra.carriers.base import CallError, Carrier
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.infra.scripting.effects import Call, CallFailed, Script, Sleep
+from timetier.cluster.model.blocks.block import DecodedBlock, decode_block, verify
+from timetier.cluster.model.blocks.link import Block
+from timetier.cluster.model.keys import MAX_TIMESTAMP, bucket_of, is_system
+from timetier.cluster.model.messages import Message, Write
+from timetier.cluster.nodes.cold.file_system import SystemFiles
+from timetier.cluster.nodes.cold.service import ColdService
+from timetier.cluster.operations.sink.plan import CutOffs
+from timetier.cluster.operations.sink.script import SinkReport, TableSink, sink
+from timetier.cluster.operations.sink.settings import SinkSettings
 
 from fakes.cold_model import POLICY, TABLE, StorageModel, is_data, topology, view_of, visible
 from fakes.memory_network import MemoryNetwork

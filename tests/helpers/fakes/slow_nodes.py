@@ -10,9 +10,8 @@ from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 
 from simulation.environment.loop import WORLD, SimLoop
-from timetier.cluster.cache.service import CacheService
-from timetier.cluster.carriers.base import CallError, Then
-from timetier.cluster.messages import (
+from timetier.cluster.infra.carriers.base import CallError, Then
+from timetier.cluster.model.messages import (
     AskSame,
     AskVersions,
     Check,
@@ -24,7 +23,8 @@ from timetier.cluster.messages import (
     decode,
     encode,
 )
-from timetier.cluster.placement.address import Address
+from timetier.cluster.model.placement.address import Address
+from timetier.cluster.nodes.cache.service import CacheService
 
 from fakes.storage_model import ModelGroup, topology
 

@@ -16,9 +16,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from timetier.cluster.cold.file_system import SystemFiles
-from timetier.cluster.replica.state.engine import EngineFailed
-from timetier.cluster.storage.rocksdb.engine import DurableEngine, RocksEngine
+from timetier.cluster.nodes.cold.file_system import SystemFiles
+from timetier.cluster.nodes.replica.state.engine import EngineFailed
+from timetier.cluster.nodes.storage.rocksdb.engine import DurableEngine, RocksEngine
 
 BALLAST = "ballast"
 NO_SPACE = "No space left on device"

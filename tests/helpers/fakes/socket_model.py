@@ -14,12 +14,12 @@ from msgspec.structs import replace
 from servers.tls_files import TLS_PEM
 from support.client_settings import client_settings
 from support.waiting import until
-from timetier.cluster.carriers.blocking import BlockingConnections
-from timetier.cluster.carriers.direct import DirectCarrier, DirectServer, NodeTls, host_id
-from timetier.cluster.client.loop_thread import LoopThread
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.sync_store import Store
-from timetier.cluster.messages import Message
+from timetier.cluster.api.client.loop_thread import LoopThread
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.api.client.sync_store import Store
+from timetier.cluster.infra.carriers.blocking import BlockingConnections
+from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer, NodeTls, host_id
+from timetier.cluster.model.messages import Message
 
 from fakes.client_model import FixedSource, ModelStore, make_topology
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from timetier.cluster.errors import TimeTierError
-from timetier.cluster.messages import (
+from timetier.cluster.model.messages import (
     NOT_WATCHED,
     OK,
     STALE,
@@ -20,7 +20,7 @@ from timetier.cluster.messages import (
     Write,
     unpack_i64,
 )
-from timetier.cluster.placement.topology import Topology
+from timetier.cluster.model.placement.topology import Topology
 
 from fakes.client_model import ModelStore, _Timeline
 

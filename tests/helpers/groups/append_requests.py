@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from timetier.cluster.messages import APPEND, Write, pack_i64, pack_u32
+from timetier.cluster.model.messages import APPEND, Write, pack_i64, pack_u32
 
 from groups.scripted_group import ALICE
 

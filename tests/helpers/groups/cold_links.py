@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import numpy as np
-from timetier.cluster.blocks.link import FORMAT, Block, Link, encode_link
-from timetier.cluster.keys import bucket_of, item_key, priority, system_timeline, timeline_hash
-from timetier.cluster.messages import OK, PUT, pack_i64, pack_u32
-from timetier.cluster.replica.state.settings import ReplicaSettings
+from timetier.cluster.model.blocks.link import FORMAT, Block, Link, encode_link
+from timetier.cluster.model.keys import bucket_of, item_key, priority, system_timeline, timeline_hash
+from timetier.cluster.model.messages import OK, PUT, pack_i64, pack_u32
+from timetier.cluster.nodes.replica.state.settings import ReplicaSettings
 
 from groups.replica_group import ReplicaGroup, key_of, write_message
 

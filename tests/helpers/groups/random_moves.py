@@ -6,8 +6,8 @@ from collections.abc import Callable
 from random import Random
 
 from timetier.cluster.errors import TimeTierError
-from timetier.cluster.messages import OK, Arrived, AskArrived, AskSame, Same, Written, pack_i64, unpack_i64
-from timetier.cluster.replica.state.timeline import Timeline
+from timetier.cluster.model.messages import OK, Arrived, AskArrived, AskSame, Same, Written, pack_i64, unpack_i64
+from timetier.cluster.nodes.replica.state.timeline import Timeline
 
 from groups.rebalancing_groups import MOVING, RebalancingGroups, Where, moving_key
 from groups.replica_group import write_message

@@ -8,9 +8,11 @@ from typing import TypeVar
 
 import msgspec
 from fakes.memory_engine import MemoryEngine
+from timetier.cluster.base.node_names import NodeName
 from timetier.cluster.errors import TimeTierError
-from timetier.cluster.keys import bucket_of, timeline_key
-from timetier.cluster.messages import (
+from timetier.cluster.infra.scripting.effects import CallFailed, Script, Sleep
+from timetier.cluster.model.keys import bucket_of, timeline_key
+from timetier.cluster.model.messages import (
     ApplyRebalancing,
     AskLives,
     AskSame,
@@ -21,13 +23,11 @@ from timetier.cluster.messages import (
     pack_i64,
     unpack_i64,
 )
-from timetier.cluster.node_names import NodeName
-from timetier.cluster.placement.rebalancing import GroupShare, Rebalancing, moving_buckets, share_of
-from timetier.cluster.placement.static_map import load_map
-from timetier.cluster.replica.replica import Replica
-from timetier.cluster.replica.upkeep.handover import PLACEMENT_KEY, stored_growth
-from timetier.cluster.scripting.effects import CallFailed, Script, Sleep
-from timetier.cluster.storage.bucket_copies import BucketCopy
+from timetier.cluster.model.placement.rebalancing import GroupShare, Rebalancing, moving_buckets, share_of
+from timetier.cluster.model.placement.static_map import load_map
+from timetier.cluster.nodes.replica.replica import Replica
+from timetier.cluster.nodes.replica.upkeep.handover import PLACEMENT_KEY, stored_growth
+from timetier.cluster.nodes.storage.bucket_copies import BucketCopy
 
 from groups.replica_group import ReplicaGroup, write_message
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import numpy as np
-from timetier.cluster.blocks.link import FORMAT, Link, encode_link
-from timetier.cluster.keys import bucket_of, item_key, priority, system_timeline
-from timetier.cluster.messages import (
+from timetier.cluster.model.blocks.link import FORMAT, Link, encode_link
+from timetier.cluster.model.keys import bucket_of, item_key, priority, system_timeline
+from timetier.cluster.model.messages import (
     DELTA,
     NO_BALLOT,
     OK,
@@ -24,7 +24,7 @@ from timetier.cluster.messages import (
     pack_i64,
     pack_u32,
 )
-from timetier.cluster.replica.state.settings import ReplicaSettings
+from timetier.cluster.nodes.replica.state.settings import ReplicaSettings
 
 from groups.replica_group import ReplicaGroup, key_of, write_message
 

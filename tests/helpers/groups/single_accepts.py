@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from timetier.cluster.messages import Accept, Accepts, unpack_i64
-from timetier.cluster.replica.state.loops import flight_values
+from timetier.cluster.model.messages import Accept, Accepts, unpack_i64
+from timetier.cluster.nodes.replica.state.loops import flight_values
 
 
 def singles(message: Accepts) -> list[Accept]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from timetier.cluster.messages import (
+from timetier.cluster.model.messages import (
     CONFLICT,
     DELTA,
     INVALID,

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from timetier.cluster.messages import (
+from timetier.cluster.infra.scripting.effects import Call, CallFailed, Script, Sleep
+from timetier.cluster.model.messages import (
     DELTA,
     AskAccepted,
     AskVersions,
@@ -15,7 +16,6 @@ from timetier.cluster.messages import (
     Settle,
     unpack_i64,
 )
-from timetier.cluster.scripting.effects import Call, CallFailed, Script, Sleep
 
 from interaction.text import timeline_text
 

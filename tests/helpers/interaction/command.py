@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 
-from timetier.cluster.keys import bucket_of, item_key, system_timeline
-from timetier.cluster.messages import Ballot
+from timetier.cluster.model.keys import bucket_of, item_key, system_timeline
+from timetier.cluster.model.messages import Ballot
 
 from interaction.text import owner_key
 

@@ -17,13 +17,13 @@ from dataclasses import dataclass, field, replace
 
 from fakes.memory_engine import MemoryEngine
 from groups.single_accepts import singles
-from timetier.cluster.messages import NO_BALLOT, Accepts, Life, Message, PeerBatch, PeerMessage, decode, encode
-from timetier.cluster.replica.paxos.member import FENCED, JOIN_S, JOINING, VOTING
-from timetier.cluster.replica.replica import Replica
-from timetier.cluster.replica.state.rows import log_entry, log_key
-from timetier.cluster.replica.state.settings import ReplicaSettings
-from timetier.cluster.replica.state.timeline import Timeline
-from timetier.cluster.support.counters import Counters
+from timetier.cluster.base.support.counters import Counters
+from timetier.cluster.model.messages import NO_BALLOT, Accepts, Life, Message, PeerBatch, PeerMessage, decode, encode
+from timetier.cluster.nodes.replica.paxos.member import FENCED, JOIN_S, JOINING, VOTING
+from timetier.cluster.nodes.replica.replica import Replica
+from timetier.cluster.nodes.replica.state.rows import log_entry, log_key
+from timetier.cluster.nodes.replica.state.settings import ReplicaSettings
+from timetier.cluster.nodes.replica.state.timeline import Timeline
 
 from interaction.text import BUCKETS, ballot_text, id_text, life_text, message_text, timeline_text, value_text
 

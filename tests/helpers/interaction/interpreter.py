@@ -46,10 +46,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from timetier.cluster.blocks.link import encode_link
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.keys import bucket_of, system_timeline
-from timetier.cluster.messages import (
+from timetier.cluster.infra.scripting.votes import OPEN, PROVEN, Votes
+from timetier.cluster.model.blocks.link import encode_link
+from timetier.cluster.model.keys import bucket_of, system_timeline
+from timetier.cluster.model.messages import (
     APPEND,
     DELETE,
     DELTA,
@@ -69,9 +70,8 @@ from timetier.cluster.messages import (
     pack_i64,
     pack_u32,
 )
-from timetier.cluster.replica.query_dispatch import ask
-from timetier.cluster.replica.state.settings import ReplicaSettings
-from timetier.cluster.scripting.votes import OPEN, PROVEN, Votes
+from timetier.cluster.nodes.replica.query_dispatch import ask
+from timetier.cluster.nodes.replica.state.settings import ReplicaSettings
 
 from interaction.answers import answer_text, version_and_open
 from interaction.calls import ManualScriptRunner

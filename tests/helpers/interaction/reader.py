@@ -11,16 +11,14 @@ from collections import deque
 from collections.abc import Callable
 
 import numpy as np
-from timetier.cluster.blocks.block import DecodedBlock, FileBuilder, decode_block
-from timetier.cluster.blocks.block_cache import BlockCache
-from timetier.cluster.blocks.link import FORMAT, Link
-from timetier.cluster.blocks.rows import Rows
-from timetier.cluster.cache.pages.page_cache import PageCache
-from timetier.cluster.cache.reader.requests import PageAnswer, Read, StepResult
-from timetier.cluster.cache.reader.strong_reader import StrongReader
 from timetier.cluster.errors import Corrupt, TimeTierError
-from timetier.cluster.keys import bucket_of, item_key, split_timeline, timeline_hash
-from timetier.cluster.messages import (
+from timetier.cluster.infra.scripting.effects import Script
+from timetier.cluster.model.blocks.block import DecodedBlock, FileBuilder, decode_block
+from timetier.cluster.model.blocks.block_cache import BlockCache
+from timetier.cluster.model.blocks.link import FORMAT, Link
+from timetier.cluster.model.blocks.rows import Rows
+from timetier.cluster.model.keys import bucket_of, item_key, split_timeline, timeline_hash
+from timetier.cluster.model.messages import (
     DELETE,
     BlockBytes,
     BlockRead,
@@ -32,10 +30,12 @@ from timetier.cluster.messages import (
     unpack_i64,
     unpack_u32,
 )
-from timetier.cluster.placement.routing import Routing
-from timetier.cluster.placement.topology import Topology
-from timetier.cluster.replica.queries.slices import in_one_slice
-from timetier.cluster.scripting.effects import Script
+from timetier.cluster.model.placement.routing import Routing
+from timetier.cluster.model.placement.topology import Topology
+from timetier.cluster.nodes.cache.pages.page_cache import PageCache
+from timetier.cluster.nodes.cache.reader.requests import PageAnswer, Read, StepResult
+from timetier.cluster.nodes.cache.reader.strong_reader import StrongReader
+from timetier.cluster.nodes.replica.queries.slices import in_one_slice
 
 from interaction.calls import ManualScriptRunner
 from interaction.group import ManualGroup

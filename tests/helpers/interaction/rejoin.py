@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from timetier.cluster.replica.replica import Replica
-from timetier.cluster.scripting.effects import Script
-from timetier.cluster.storage.rejoin.script import Rejoin, RejoinProgress
+from timetier.cluster.infra.scripting.effects import Script
+from timetier.cluster.nodes.replica.replica import Replica
+from timetier.cluster.nodes.storage.rejoin.script import Rejoin, RejoinProgress
 
 from interaction.calls import ManualScriptRunner
 from interaction.group import ManualGroup

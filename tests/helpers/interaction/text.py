@@ -8,10 +8,10 @@ alice/4                 entry 4 of alice's timeline; `links(alice)` is the syste
 
 from __future__ import annotations
 
-from timetier.cluster.blocks.link import RECORDS_AT, decode_link
 from timetier.cluster.errors import ProtocolError
-from timetier.cluster.keys import bucket_of, is_system, split_item_key, split_timeline, timeline_key
-from timetier.cluster.messages import (
+from timetier.cluster.model.blocks.link import RECORDS_AT, decode_link
+from timetier.cluster.model.keys import bucket_of, is_system, split_item_key, split_timeline, timeline_key
+from timetier.cluster.model.messages import (
     DELETE,
     NO_BALLOT,
     WIPE,
@@ -33,7 +33,7 @@ from timetier.cluster.messages import (
     Unheard,
     Value,
 )
-from timetier.cluster.replica.state.rows import OFFERED
+from timetier.cluster.nodes.replica.state.rows import OFFERED
 
 BUCKETS = 64
 TABLE = b"moments"

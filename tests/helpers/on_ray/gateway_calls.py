@@ -9,8 +9,8 @@ from typing import Any
 
 from support.seeds import seeded
 from timetier.actors.client.connection import connect_async
-from timetier.cluster.http.gateway.rights import VERBS, Rights
-from timetier.cluster.http.gateway.tokens import create_token
+from timetier.cluster.api.http.gateway.rights import VERBS, Rights
+from timetier.cluster.api.http.gateway.tokens import create_token
 
 ITEMS = "/v1/tables/moments/owners/over-http/items"
 

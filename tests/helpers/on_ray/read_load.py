@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from timetier.actors.client.connection import connect_async
-from timetier.cluster.connection.cluster_store import ClusterStore
+from timetier.cluster.api.connection.cluster_store import ClusterStore
 
 from .background_load import BackgroundLoad
 

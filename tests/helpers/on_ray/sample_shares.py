@@ -10,9 +10,9 @@ import signal
 import time
 from pathlib import Path
 
+from timetier.cluster.base.support.headway import note_headway
 from timetier.cluster.errors import Corrupt, Unavailable
-from timetier.cluster.scripting.shares import Site
-from timetier.cluster.support.headway import note_headway
+from timetier.cluster.infra.scripting.shares import Site
 
 
 async def die(times: int, site: Site) -> tuple[int, int, int]:

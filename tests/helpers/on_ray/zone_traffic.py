@@ -9,7 +9,7 @@ import time
 from dataclasses import dataclass, field
 
 from timetier.actors.client.connection import connect_async
-from timetier.cluster.connection.cluster_store import ClusterStore
+from timetier.cluster.api.connection.cluster_store import ClusterStore
 from timetier.cluster.errors import TimeTierError
 
 _WORKERS = 8

@@ -30,14 +30,14 @@ from unittest import mock
 
 import pyarrow.parquet as pq
 from timetier import AsyncLocalStore, LocalStore
-from timetier.cluster.backup.format import Losses
-from timetier.cluster.backup.reader import read_manifest
-from timetier.cluster.backup.target import Target
-from timetier.cluster.keys import bucket_of, timeline_key
-from timetier.cluster.sink import script
-from timetier.cluster.storage import life_cycle
-from timetier.cluster.storage.damage import scrubber
-from timetier.cluster.storage.rocksdb.file_checks import TableCheck
+from timetier.cluster.model.keys import bucket_of, timeline_key
+from timetier.cluster.nodes.storage import life_cycle
+from timetier.cluster.nodes.storage.damage import scrubber
+from timetier.cluster.nodes.storage.rocksdb.file_checks import TableCheck
+from timetier.cluster.operations.backup.archive.format import Losses
+from timetier.cluster.operations.backup.archive.reader import read_manifest
+from timetier.cluster.operations.backup.archive.target import Target
+from timetier.cluster.operations.sink import script
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 

@@ -10,8 +10,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from servers.gateway import gateway_of, serve_gateway
-from timetier.cluster.http.gateway.rights import VERBS
-from timetier.cluster.http.gateway.tokens import revoke_token
+from timetier.cluster.api.http.gateway.rights import VERBS
+from timetier.cluster.api.http.gateway.tokens import revoke_token
 
 if __name__ == "__main__":
     folder, origin, name = sys.argv[1:]

@@ -10,12 +10,12 @@ import sys
 from pathlib import Path
 
 from timetier.benchmarks.harness.nodes import open_store
-from timetier.cluster.config.model import Config
-from timetier.cluster.http.gateway import limits, quotas
-from timetier.cluster.http.gateway.rights import VERBS, Rights
-from timetier.cluster.http.gateway.server import Gateway
-from timetier.cluster.http.gateway.tokens import create_token
-from timetier.cluster.support.event_loop import new_event_loop
+from timetier.cluster.api.http.gateway import limits, quotas
+from timetier.cluster.api.http.gateway.rights import VERBS, Rights
+from timetier.cluster.api.http.gateway.server import Gateway
+from timetier.cluster.api.http.gateway.tokens import create_token
+from timetier.cluster.base.support.event_loop import new_event_loop
+from timetier.cluster.model.config.model import Config
 
 
 async def serve(folder: Path, config: Config) -> None:

@@ -15,7 +15,7 @@ import shutil
 from pathlib import Path
 
 from timetier.cluster import version
-from timetier.cluster.identity import folder_identity
+from timetier.cluster.infra.folders import folder_identity
 
 ROOT = Path(__file__).parents[3]
 _MAJOR, _MINOR, _ = version.__version__.split(".")

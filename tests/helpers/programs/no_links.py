@@ -6,7 +6,7 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
-from timetier.cluster.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.nodes.storage.rocksdb.engine import RocksEngine
 
 if __name__ == "__main__":
     with closing(RocksEngine(Path(sys.argv[1]), create=True, cache_mb=8, write_buffer_mb=16)) as engine:

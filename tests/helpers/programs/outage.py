@@ -30,21 +30,21 @@ import msgspec
 from support.client_settings import client_settings
 from support.topologies import small_topology
 from support.verifying import verify_replicas
-from timetier.cluster.admin.verify import VerifySettings
-from timetier.cluster.carriers.direct import DirectCarrier, DirectServer, host_id
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.table import AsyncTable
-from timetier.cluster.config.model import StorageConfig
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.api.client.table import AsyncTable
+from timetier.cluster.base.support.counters import Counters
 from timetier.cluster.errors import TimeTierError
-from timetier.cluster.identity.folder_identity import has_identity, open_identity
-from timetier.cluster.keys import timeline_key
-from timetier.cluster.messages import AskVersions, Message, Status, StatusRequest, Versions, unpack_i64
-from timetier.cluster.placement.address import Address
-from timetier.cluster.placement.routing import Routing
-from timetier.cluster.placement.topology import TablePolicy, Topology
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.storage.service import StorageService
-from timetier.cluster.support.counters import Counters
+from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer, host_id
+from timetier.cluster.infra.folders.folder_identity import has_identity, open_identity
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.model.config.model import StorageConfig
+from timetier.cluster.model.keys import timeline_key
+from timetier.cluster.model.messages import AskVersions, Message, Status, StatusRequest, Versions, unpack_i64
+from timetier.cluster.model.placement.address import Address
+from timetier.cluster.model.placement.routing import Routing
+from timetier.cluster.model.placement.topology import TablePolicy, Topology
+from timetier.cluster.nodes.storage.service import StorageService
+from timetier.cluster.operations.admin.verify import VerifySettings
 
 SECRET = bytes(range(32))
 BUCKETS = 1024

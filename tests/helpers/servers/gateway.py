@@ -15,12 +15,12 @@ from typing import Any, NamedTuple, TypeVar
 from clusters.sync_tiers import BlockingTiers, tiers_in_thread
 from fakes.client_model import PATIENT, FixedSource
 from support.waiting import TIMEOUT_S
-from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import GatewayConfig
-from timetier.cluster.http.gateway.rights import VERBS, Rights
-from timetier.cluster.http.gateway.server import Gateway
-from timetier.cluster.http.gateway.tokens import create_token
-from timetier.cluster.placement.topology import TablePolicy
+from timetier.cluster.api.client.store import AsyncStore
+from timetier.cluster.api.http.gateway.rights import VERBS, Rights
+from timetier.cluster.api.http.gateway.server import Gateway
+from timetier.cluster.api.http.gateway.tokens import create_token
+from timetier.cluster.model.config.model import GatewayConfig
+from timetier.cluster.model.placement.topology import TablePolicy
 
 T = TypeVar("T")
 

@@ -6,8 +6,8 @@ import asyncio
 import socket
 
 from support import virtual_time
-from timetier.cluster.http.gateway.connections import Connection
-from timetier.cluster.http.gateway.server import Gateway
+from timetier.cluster.api.http.gateway.connections import Connection
+from timetier.cluster.api.http.gateway.server import Gateway
 
 
 async def start_paired(gateway: Gateway) -> None:

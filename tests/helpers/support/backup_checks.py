@@ -8,10 +8,10 @@ from contextlib import closing
 from contextvars import Context
 from typing import Any
 
-from timetier.cluster.backup.check import CheckReport, check_in_shares
-from timetier.cluster.backup.format import Manifest
-from timetier.cluster.backup.target import Target
-from timetier.cluster.scripting.shares import Runner
+from timetier.cluster.infra.scripting.shares import Runner
+from timetier.cluster.operations.backup.archive.format import Manifest
+from timetier.cluster.operations.backup.archive.target import Target
+from timetier.cluster.operations.backup.upkeep.check import CheckReport, check_in_shares
 
 
 class _WithoutThreads(asyncio.SelectorEventLoop):

@@ -9,8 +9,8 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeVar
 
-from timetier.cluster.client.loop_thread import LoopThread
-from timetier.cluster.support.callers import Callers
+from timetier.cluster.api.client.loop_thread import LoopThread
+from timetier.cluster.base.support.callers import Callers
 
 from . import virtual_time
 

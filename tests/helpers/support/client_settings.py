@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from timetier.cluster.scripting.view import ClientSettings
+from timetier.cluster.infra.scripting.view import ClientSettings
 
 
 def client_settings(**changes: Any) -> ClientSettings:

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from timetier import AsyncLocalStore, LocalStore
-from timetier.cluster.connection.local_stores import find_local_store
+from timetier.cluster.api.connection.local_stores import find_local_store
 from timetier.local_store import server_client
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from timetier.cluster.logs.lines import Event
-from timetier.cluster.logs.reader import Merger, Query, read_folder
+from timetier.cluster.operations.logs.lines import Event
+from timetier.cluster.operations.logs.reader import Merger, Query, read_folder
 
 
 def last_events_in(data_dir: Path, count: int, nodes: tuple[str, ...] = ()) -> list[Event]:

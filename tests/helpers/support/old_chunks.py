@@ -1,6 +1,6 @@
 """Writes large values in chunks, step by step, as releases up to 0.2 did. The table must be of a direct store.
 
-It uses nothing of `cluster/timelines/chunks.py`, so that a change of the form there fails the tests.
+It uses nothing of `cluster/access/chunks/layout.py`, so that a change of the form there fails the tests.
 """
 
 from __future__ import annotations
@@ -8,13 +8,13 @@ from __future__ import annotations
 from typing import Any
 
 from timetier import Item, Table
-from timetier.cluster.keys import item_key, timeline_key
-from timetier.cluster.large.chunk_notes import ANNOUNCED, note_key, notes_timeline
-from timetier.cluster.messages import PUT
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.transport.single_calls import read_stored, write_one
-from timetier.cluster.transport.spans import TimelineSpan, read_span
-from timetier.cluster.transport.write_requests import WriteRequest
+from timetier.cluster.access.chunks.notes import ANNOUNCED, note_key, notes_timeline
+from timetier.cluster.access.requests.single_calls import read_stored, write_one
+from timetier.cluster.access.requests.spans import TimelineSpan, read_span
+from timetier.cluster.access.requests.write_requests import WriteRequest
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.model.keys import item_key, timeline_key
+from timetier.cluster.model.messages import PUT
 
 from support.seeds import seeded
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pyarrow as pa
 import pyarrow.parquet as pq
-from timetier.cluster.client.sync_store import Table
+from timetier.cluster.api.client.sync_store import Table
 from timetier.jobs.loading.rejects import Rejects
 from timetier.jobs.loading.rows import read_rows
 from timetier.jobs.loading.sources import open_source

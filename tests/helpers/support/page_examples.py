@@ -6,7 +6,7 @@ import doctest
 import re
 from pathlib import Path
 
-from timetier.cluster.client.sync_store import Store, Table
+from timetier.cluster.api.client.sync_store import Store, Table
 
 PAGE = Path(__file__).parents[3] / "docs" / "reference" / "files.md"
 MINUTE_US = 60_000_000

@@ -1,11 +1,11 @@
-"""Runs scripts (see `cluster/scripting/effects.py`) without a network or an event loop."""
+"""Runs scripts (see `cluster/infra/scripting/effects.py`) without a network or an event loop."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from timetier.cluster.scripting.effects import Call, Script, Sleep
+from timetier.cluster.infra.scripting.effects import Call, Script, Sleep
 
 T = TypeVar("T")
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TypeVar
 
-from timetier.cluster.cache.reader.requests import ItemAnswer
-from timetier.cluster.keys import item_key
-from timetier.cluster.messages import Message, decode, encode
-from timetier.cluster.timelines.packed_items import Item, unpack_items
+from timetier.cluster.model.keys import item_key
+from timetier.cluster.model.messages import Message, decode, encode
+from timetier.cluster.model.timelines.packed_items import Item, unpack_items
+from timetier.cluster.nodes.cache.reader.requests import ItemAnswer
 
 M = TypeVar("M", bound=Message)
 

@@ -17,10 +17,10 @@ from uuid import UUID
 # Not the identities of clusters and folders: files in shared memory are named after them, and outlast a killed run.
 _SEEDED_MODULES = (
     "timetier.actors.router.storage_access",
-    "timetier.cluster.catalog.",
-    "timetier.cluster.client.",
-    "timetier.cluster.http.client.",
-    "timetier.cluster.service_options",
+    "timetier.cluster.access.catalog.",
+    "timetier.cluster.api.client.",
+    "timetier.cluster.api.http.client.",
+    "timetier.cluster.nodes.service_options",
     "timetier.integrations.",
 )
 _GO_BETWEENS = ("random", "secrets", "uuid")

@@ -6,7 +6,7 @@ import json
 from typing import Any, cast
 
 import msgspec
-from timetier.cluster.status.cluster import Alarm, ClusterStatus
+from timetier.cluster.base.status.cluster import Alarm, ClusterStatus
 
 
 def actor_status(name: str, /, state: str = "serving", **fields: Any) -> Any:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from timetier.cluster.placement.topology import Topology
+from timetier.cluster.model.placement.topology import Topology
 from timetier.cluster.version import CLUSTER_VERSION
 
 

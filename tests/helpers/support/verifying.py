@@ -4,9 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from timetier.cluster.admin.verify import VerifyProgress, VerifyReport, VerifySettings, _Comparison, _require_comparable
-from timetier.cluster.placement.routing import Routing
-from timetier.cluster.scripting.effects import Script
+from timetier.cluster.infra.scripting.effects import Script
+from timetier.cluster.model.placement.routing import Routing
+from timetier.cluster.operations.admin.verify import (
+    VerifyProgress,
+    VerifyReport,
+    VerifySettings,
+    _Comparison,
+    _require_comparable,
+)
 
 
 def verify_replicas(

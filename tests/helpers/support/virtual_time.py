@@ -18,7 +18,7 @@ from typing import Any, NoReturn, TypeVar
 from unittest import mock
 from weakref import WeakSet
 
-from timetier.cluster.support.read_threads import Done, Job, ReadThreads
+from timetier.cluster.base.support.read_threads import Done, Job, ReadThreads
 
 T = TypeVar("T")
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from timetier.cluster.client.table import AsyncTable
-from timetier.cluster.transport.time_limits import TimeLimits, table_limits
+from timetier.cluster.access.requests.time_limits import TimeLimits, table_limits
+from timetier.cluster.api.client.table import AsyncTable
 
 
 def limits_of(table: AsyncTable[Any], now_us: int) -> TimeLimits:

@@ -15,7 +15,7 @@ import pytest
 from timetier import connect
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.runtime.local_ray import LocalRay
-from timetier.cluster.config.model import load_config
+from timetier.cluster.model.config.model import load_config
 from timetier.jobs.bench.data import Dataset
 from timetier.jobs.bench.mix import READS_PER_WRITE, Mix
 from timetier.jobs.bench.report import figures, merging

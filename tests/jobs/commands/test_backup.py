@@ -17,7 +17,7 @@ from timetier import Store, Table, VersionConflict, connect
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.lifecycle.actor_calls import stop_actors
 from timetier.actors.runtime.local_ray import LocalRay
-from timetier.cluster.config.model import BackupConfig, Config, load_config
+from timetier.cluster.model.config.model import BackupConfig, Config, load_config
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 

@@ -23,12 +23,12 @@ from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.control.restart import restart_cluster
 from timetier.actors.lifecycle.actor_calls import call_actor, current_topology, running_router
 from timetier.actors.monitoring.status import cluster_status
-from timetier.cluster.carriers.base import CallError
-from timetier.cluster.carriers.direct import DirectCarrier, host_id
-from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.errors import ConfigError
-from timetier.cluster.messages import Ping
-from timetier.cluster.placement.topology import Topology
+from timetier.cluster.infra.carriers.base import CallError
+from timetier.cluster.infra.carriers.direct import DirectCarrier, host_id
+from timetier.cluster.model.config.model import Config, load_config
+from timetier.cluster.model.messages import Ping
+from timetier.cluster.model.placement.topology import Topology
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 

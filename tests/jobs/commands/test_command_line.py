@@ -26,13 +26,13 @@ from support.waiting import until
 from timetier.actors.control.launch import stop_cluster
 from timetier.actors.runtime.local_ray import LocalRay, find_local_ray, stop_local_ray
 from timetier.actors.runtime.processes import process_family
-from timetier.cluster.catalog import expiry_counts
-from timetier.cluster.catalog.timeline_listing import find_idle
-from timetier.cluster.config.model import LOCAL_CONFIG
-from timetier.cluster.placement import static_map
-from timetier.cluster.placement.static_map import load_map
-from timetier.cluster.scripting.view import View
-from timetier.cluster.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.access.catalog import expiry_counts
+from timetier.cluster.access.catalog.timeline_listing import find_idle
+from timetier.cluster.infra.scripting.view import View
+from timetier.cluster.model.config.model import LOCAL_CONFIG
+from timetier.cluster.model.placement import static_map
+from timetier.cluster.model.placement.static_map import load_map
+from timetier.cluster.nodes.storage.rocksdb.engine import RocksEngine
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 

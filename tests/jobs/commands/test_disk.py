@@ -17,11 +17,11 @@ from support.waiting import until
 from timetier.actors.client.connection import connect_async
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.monitoring.status import cluster_status
-from timetier.cluster.blocks.block import checksum
-from timetier.cluster.cold.disk_markers import MARKER_FILE
-from timetier.cluster.config.model import Config, load_config
-from timetier.cluster.messages import FileWrite, FileWritten
-from timetier.cluster.status.nodes import NodeStatus
+from timetier.cluster.base.status.nodes import NodeStatus
+from timetier.cluster.model.blocks.block import checksum
+from timetier.cluster.model.config.model import Config, load_config
+from timetier.cluster.model.messages import FileWrite, FileWritten
+from timetier.cluster.nodes.cold.disk_markers import MARKER_FILE
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 from timetier.jobs.commands.status import status_text

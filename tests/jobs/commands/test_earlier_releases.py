@@ -12,7 +12,7 @@ from programs.releases import earlier_release, this_release
 from servers.recording_proxy import recording
 from timetier import __version__
 from timetier.actors.runtime.local_ray import stop_local_ray
-from timetier.cluster.identity.folder_identity import FORMATS
+from timetier.cluster.infra.folders.folder_identity import FORMATS
 from timetier.cluster.version import CLUSTER_VERSION, OLDEST_CLUSTER_VERSION, UPGRADE_WITH_OUTAGE
 
 pytestmark = [pytest.mark.own_ray, pytest.mark.usefixtures("lean_ray")]

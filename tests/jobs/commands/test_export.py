@@ -21,10 +21,10 @@ import pytest
 from clusters.storage_cluster import POLICY
 from clusters.sync_tiers import BlockingTiers, tiers_in_thread
 from support.old_chunks import OldUpload, put_in_chunks, reserve
-from timetier.cluster.client.sync_store import Store, Table
-from timetier.cluster.keys import MAX_TIMESTAMP, MAX_VALUE_BYTES, MIN_TIMESTAMP
-from timetier.cluster.messages import ClockReading
-from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.api.client.sync_store import Store, Table
+from timetier.cluster.model.keys import MAX_TIMESTAMP, MAX_VALUE_BYTES, MIN_TIMESTAMP
+from timetier.cluster.model.messages import ClockReading
+from timetier.cluster.operations.sink.settings import SinkSettings
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import ClusterOptions, run_command
 from timetier.jobs.export import FORMATS

@@ -15,10 +15,10 @@ from clusters.sync_tiers import SMALL_BLOCKS, BlockingTiers, blocking_tiers
 from servers.faulty_proxy import Proxy
 from servers.minio_server import Minio
 from support.page_examples import MINUTE_US, fill
-from timetier.cluster.blocks.block import checksum
-from timetier.cluster.cold_placement import ObjectPrefix
-from timetier.cluster.datasets import overlays
-from timetier.cluster.object_stores.cloud import open_store
+from timetier.cluster.access.datasets import overlays
+from timetier.cluster.infra.object_stores.cloud import open_store
+from timetier.cluster.model.blocks.block import checksum
+from timetier.cluster.model.placement.cold_placement import ObjectPrefix
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import ClusterOptions, run_command
 

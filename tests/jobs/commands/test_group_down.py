@@ -16,10 +16,10 @@ import ray
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.lifecycle.actor_calls import current_topology, running_router
 from timetier.actors.monitoring.status import cluster_status
-from timetier.cluster.config.model import Config
-from timetier.cluster.http.gateway.tokens import tokens_timeline
-from timetier.cluster.keys import timeline_key
-from timetier.cluster.placement.routing import Routing
+from timetier.cluster.api.http.gateway.tokens import tokens_timeline
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.keys import timeline_key
+from timetier.cluster.model.placement.routing import Routing
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 

@@ -10,7 +10,7 @@ import pytest
 import timetier
 from programs.releases import this_release
 from servers.cloud_stores import BUCKET, cloud_store, error_xml, use_dummy_credentials
-from timetier.cluster.object_stores.files import PATIENCE_S
+from timetier.cluster.infra.object_stores.files import PATIENCE_S
 
 
 @pytest.mark.long

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 from fakes import client_model
-from timetier.cluster.client.sync_store import Store
-from timetier.cluster.messages import ReadItems, ReadPages
-from timetier.cluster.placement.topology import TablePolicy
+from timetier.cluster.api.client.sync_store import Store
+from timetier.cluster.model.messages import ReadItems, ReadPages
+from timetier.cluster.model.placement.topology import TablePolicy
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import ClusterOptions, run_command
 

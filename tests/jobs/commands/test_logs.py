@@ -19,9 +19,9 @@ from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.lifecycle.actor_calls import find_actor, wait_until_gone
 from timetier.actors.monitoring import logs as cluster_logs
 from timetier.actors.runtime.local_ray import LocalRay
-from timetier.cluster.config.model import load_config
-from timetier.cluster.logs.lines import Event
-from timetier.cluster.logs.reader import Merger, Query, read_folder
+from timetier.cluster.model.config.model import load_config
+from timetier.cluster.operations.logs.lines import Event
+from timetier.cluster.operations.logs.reader import Merger, Query, read_folder
 from timetier.cluster.version import __version__
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands import logs as command

@@ -18,7 +18,7 @@ from support.waiting import until
 from timetier import Store, Table, Unavailable, connect
 from timetier.actors.control.launch import stop_cluster
 from timetier.actors.runtime.local_ray import LocalRay
-from timetier.cluster.dashboard.rendering import PAGES
+from timetier.cluster.operations.dashboard.rendering import PAGES
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 

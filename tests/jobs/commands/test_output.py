@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 from fakes.client_model import open_store
 from support.statuses import actor_status, alarm_about, status_with
-from timetier.cluster.client.sync_store import Store
-from timetier.cluster.support import formatting
+from timetier.cluster.api.client.sync_store import Store
+from timetier.cluster.base.support import formatting
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands import common
 from timetier.jobs.commands.common import ClusterOptions, note, run_command, table_of

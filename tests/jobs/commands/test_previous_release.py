@@ -18,7 +18,7 @@ from programs.releases import PREVIOUS_COMMIT, PREVIOUS_VERSION, ROOT, unpack
 from support.waiting import until
 from timetier import __version__
 from timetier.actors.runtime.local_ray import find_local_ray, stop_local_ray
-from timetier.cluster.blocks.block import read_index
+from timetier.cluster.model.blocks.block import read_index
 from timetier.cluster.version import CLUSTER_VERSION
 
 from .test_upgrade import ACTORS, COMMAND_S, Release, assert_no_failure, wait_for_line
@@ -166,7 +166,7 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
 @pytest.mark.full
 def test_an_unfinished_upgrade_to_the_previous_release_must_be_finished_first(tmp_path: Path) -> None:
     old, new = both_releases(tmp_path)
-    creation = old.packages / "timetier/cluster/router/state/router_state.py"
+    creation = old.packages / "timetier/cluster/operations/router/state/router_state.py"
     creation.write_text(
         creation.read_text().replace("= ray_session, CLUSTER_VERSION", "= ray_session, CLUSTER_VERSION - 1")
     )

@@ -24,7 +24,7 @@ from timetier.actors.control.upgrade import _Upgrade
 from timetier.actors.lifecycle.actor_calls import running_router
 from timetier.actors.monitoring.status import cluster_status
 from timetier.actors.runtime.environments import own_environment
-from timetier.cluster.config.model import Config
+from timetier.cluster.model.config.model import Config
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 

@@ -25,12 +25,12 @@ from timetier.actors.control.running_config import cold_tier_remarks
 from timetier.actors.control.scale_cold import DISKS, _goal
 from timetier.actors.lifecycle.actor_calls import call_actor, current_topology, running_actors, running_router
 from timetier.actors.monitoring.status import cold_rebalancing_status
-from timetier.cluster.cold_placement import ObjectPrefix
-from timetier.cluster.config.model import Config
-from timetier.cluster.connection.sink_run import run_sink, tables_to_sink
 from timetier.cluster.errors import ConfigError
-from timetier.cluster.identity.folder_identity import Refused
-from timetier.cluster.keys import MAX_TIMESTAMP
+from timetier.cluster.infra.folders.folder_identity import Refused
+from timetier.cluster.model.config.model import Config
+from timetier.cluster.model.keys import MAX_TIMESTAMP
+from timetier.cluster.model.placement.cold_placement import ObjectPrefix
+from timetier.cluster.operations.sink_job.sink_run import run_sink, tables_to_sink
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 

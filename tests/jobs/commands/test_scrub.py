@@ -6,7 +6,7 @@ import asyncio
 from typing import Any, cast
 
 import pytest
-from timetier.cluster.client.store import AsyncStore
+from timetier.cluster.api.client.store import AsyncStore
 from timetier.jobs.commands import scrub
 
 

@@ -12,9 +12,9 @@ from support import virtual_time
 from support.statuses import actor_status, alarm_about, assert_has_type, status_with
 from support.waiting import wait_for
 from timetier.actors.monitoring.alarms import alarms_of
-from timetier.cluster.keys import timeline_key
-from timetier.cluster.status.cluster import ClusterStatus
-from timetier.cluster.storage.rejoin.script import RejoinProgress
+from timetier.cluster.base.status.cluster import ClusterStatus
+from timetier.cluster.model.keys import timeline_key
+from timetier.cluster.nodes.storage.rejoin.script import RejoinProgress
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 from timetier.jobs.commands.status import status_text

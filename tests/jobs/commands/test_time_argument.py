@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 from clusters.sync_tiers import BlockingTiers, tiers_in_thread
 from timetier.actors.router.sink_jobs import SinkOptions
-from timetier.cluster.connection import sink_run
 from timetier.cluster.errors import InvalidRequest
-from timetier.cluster.keys import MAX_TIMESTAMP
-from timetier.cluster.placement.topology import TablePolicy
+from timetier.cluster.model.keys import MAX_TIMESTAMP
+from timetier.cluster.model.placement.topology import TablePolicy
+from timetier.cluster.operations.sink_job import sink_run
 from timetier.jobs import sink as sink_job
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import ClusterOptions, run_command

@@ -11,8 +11,8 @@ import pytest
 import timetier
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.lifecycle.actor_calls import running_actors
-from timetier.cluster.config.model import load_config
-from timetier.cluster.router.state.router_state import RouterState
+from timetier.cluster.model.config.model import load_config
+from timetier.cluster.operations.router.state.router_state import RouterState
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 

@@ -21,8 +21,8 @@ from programs import checked_load, next_release
 from support.waiting import until
 from timetier import __version__
 from timetier.actors.runtime.local_ray import find_local_ray, stop_local_ray
-from timetier.cluster.backup.reader import complete_backups
-from timetier.cluster.backup.target import Target
+from timetier.cluster.operations.backup.archive.reader import complete_backups
+from timetier.cluster.operations.backup.archive.target import Target
 
 pytestmark = [pytest.mark.own_ray, pytest.mark.full]
 

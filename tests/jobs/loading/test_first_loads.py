@@ -12,8 +12,8 @@ from clusters.sync_tiers import BlockingTiers, tiers_in_thread
 from fakes.memory_table import MemoryTable, write_table
 from support.temporary_space import little_temporary_space
 from timetier import Table, TooLarge, Unavailable, WriteManyError
-from timetier.cluster.client import owner_sort
-from timetier.cluster.placement.topology import TablePolicy
+from timetier.cluster.api.client import owner_sort
+from timetier.cluster.model.placement.topology import TablePolicy
 from timetier.jobs.loading import comparison, writes
 from timetier.jobs.loading.load import LoadReport, LoadTable, load_file
 from timetier.jobs.loading.options import TimeOptions

@@ -14,7 +14,7 @@ import pyarrow.ipc
 import pyarrow.parquet
 import pytest
 from fakes.memory_table import COLUMNS, MemoryTable, accounted, load_path, write_table
-from timetier.cluster.client.types import PutLike
+from timetier.cluster.api.client.types import PutLike
 from timetier.cluster.errors import InvalidRequest, OutcomeUnknown, TooLarge, Unavailable, WriteManyError
 from timetier.jobs.loading import load as load_module
 from timetier.jobs.loading import writes

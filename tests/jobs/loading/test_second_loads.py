@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 import timetier
 from fakes.memory_table import MemoryTable, accounted
-from timetier.cluster.client.types import AddressLike, PutLike
+from timetier.cluster.api.client.types import AddressLike, PutLike
 from timetier.cluster.errors import TooLarge, WriteManyError
-from timetier.cluster.timelines.packed_items import Item
+from timetier.cluster.model.timelines.packed_items import Item
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 from timetier.jobs.loading.load import LoadReport, load_file

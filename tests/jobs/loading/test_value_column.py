@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 from fakes.memory_table import load_path, load_rows, write_table
 from timetier.cluster.errors import InvalidRequest
-from timetier.cluster.keys import MAX_VALUE_BYTES
+from timetier.cluster.model.keys import MAX_VALUE_BYTES
 from timetier.jobs.loading import item_fields
 from timetier.jobs.loading.rows import Columns
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from timetier.cluster.keys import is_system, timestamp_floor
-from timetier.cluster.messages import PUT
-from timetier.cluster.replica.state.receipts import receipt_key
-from timetier.cluster.replica.state.row_kinds import ITEM, RECEIPT
-from timetier.cluster.replica.state.rows import VERSION_BYTES, decode_row, prefix_end, rows_prefix, version_of
-from timetier.cluster.replica.state.timeline import Timeline
+from timetier.cluster.model.keys import is_system, timestamp_floor
+from timetier.cluster.model.messages import PUT
+from timetier.cluster.nodes.replica.state.receipts import receipt_key
+from timetier.cluster.nodes.replica.state.row_kinds import ITEM, RECEIPT
+from timetier.cluster.nodes.replica.state.rows import VERSION_BYTES, decode_row, prefix_end, rows_prefix, version_of
+from timetier.cluster.nodes.replica.state.timeline import Timeline
 
 from ..environment.disk import SimEngine
 from ..trace import show_key, show_timeline

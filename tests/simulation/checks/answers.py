@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Set
 from itertools import islice
 
-from timetier.cluster.messages import Check, Checked, unpack_i64, unpack_u32
-from timetier.cluster.replica.queries.reads import Reads
+from timetier.cluster.model.messages import Check, Checked, unpack_i64, unpack_u32
+from timetier.cluster.nodes.replica.queries.reads import Reads
 
 from ..trace import show_key, show_timeline
 from .truth import Report

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from timetier.cluster.keys import is_system, split_item_key, split_timeline
-from timetier.cluster.messages import CLOCK_TOLERANCE_US, DELETE, PUT, WIPE, Message, PeerBatch, Write
-from timetier.cluster.timelines.fences import is_expiry
+from timetier.cluster.model.keys import is_system, split_item_key, split_timeline
+from timetier.cluster.model.messages import CLOCK_TOLERANCE_US, DELETE, PUT, WIPE, Message, PeerBatch, Write
+from timetier.cluster.model.timelines.fences import is_expiry
 
 from ..plan import BASE_US, TABLE
 from ..trace import show_timeline

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from timetier.cluster.consumers.positions import RECORD
-from timetier.cluster.consumers.sweeps import Sweep
-from timetier.cluster.keys import item_key, split_item_key
-from timetier.cluster.replica.state.row_kinds import KEPT, end_of
+from timetier.cluster.access.consumers.positions import RECORD
+from timetier.cluster.access.consumers.sweeps import Sweep
+from timetier.cluster.model.keys import item_key, split_item_key
+from timetier.cluster.nodes.replica.state.row_kinds import KEPT, end_of
 
 from ...helpers.support.copies import is_removed_by
 from .truth import History

@@ -10,20 +10,20 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from timetier.cluster.backup.format import Manifest, read_group_rows
-from timetier.cluster.backup.reader import ColdSource, read_part
-from timetier.cluster.backup.table_items import TableItems
-from timetier.cluster.backup.target import Target
-from timetier.cluster.consumers.positions import POSITION, STATE_TABLE
-from timetier.cluster.keys import is_internal, item_key, split_timeline, timeline_key, timestamp_floor
-from timetier.cluster.messages import PUT, TimelineState
-from timetier.cluster.replica.state.receipts import decode_receipt
-from timetier.cluster.replica.state.row_kinds import LOG
-from timetier.cluster.replica.state.rows import VERSION_BYTES, decode_record, decode_row, log_entry, version_of
-from timetier.cluster.replica.state.saved_receipts import decode_saved
-from timetier.cluster.timelines.erasures import digest_of
-from timetier.cluster.timelines.partitions import partition_of
-from timetier.cluster.timelines.request_stamps import keyed_id_of, without_holds
+from timetier.cluster.access.consumers.positions import POSITION, STATE_TABLE
+from timetier.cluster.model.keys import is_internal, item_key, split_timeline, timeline_key, timestamp_floor
+from timetier.cluster.model.messages import PUT, TimelineState
+from timetier.cluster.model.timelines.erasures import digest_of
+from timetier.cluster.model.timelines.id_kinds import keyed_id_of, without_holds
+from timetier.cluster.model.timelines.partitions import partition_of
+from timetier.cluster.nodes.replica.state.receipts import decode_receipt
+from timetier.cluster.nodes.replica.state.row_kinds import LOG
+from timetier.cluster.nodes.replica.state.rows import VERSION_BYTES, decode_record, decode_row, log_entry, version_of
+from timetier.cluster.nodes.replica.state.saved_receipts import decode_saved
+from timetier.cluster.operations.backup.archive.format import Manifest, read_group_rows
+from timetier.cluster.operations.backup.archive.reader import ColdSource, read_part
+from timetier.cluster.operations.backup.archive.table_items import TableItems
+from timetier.cluster.operations.backup.archive.target import Target
 
 from ...helpers.fakes.memory_engine import Batch
 from ..histories.cuts import Instant

@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from timetier.cluster.blocks.block import DecodedBlock
-from timetier.cluster.blocks.link import Block, Link
-from timetier.cluster.blocks.rows import Rows
-from timetier.cluster.catalog.owner_pages import OwnerFacts
-from timetier.cluster.keys import (
+from timetier.cluster.access.catalog.owner_pages import OwnerFacts
+from timetier.cluster.model.blocks.block import DecodedBlock
+from timetier.cluster.model.blocks.link import Block, Link
+from timetier.cluster.model.blocks.rows import Rows
+from timetier.cluster.model.keys import (
     bucket_of,
     is_system,
     owner_bytes,

@@ -6,11 +6,11 @@ import re
 from collections.abc import Callable, Collection, Iterator
 from typing import TYPE_CHECKING
 
-from timetier.cluster.blocks.block import DecodedBlock, checksum, decode_block, read_index
-from timetier.cluster.blocks.link import Block, Link
 from timetier.cluster.errors import Corrupt
-from timetier.cluster.keys import timeline_hash, timeline_key, timestamp_floor
-from timetier.cluster.sink.run_record import RunRecord
+from timetier.cluster.model.blocks.block import DecodedBlock, checksum, decode_block, read_index
+from timetier.cluster.model.blocks.link import Block, Link
+from timetier.cluster.model.keys import timeline_hash, timeline_key, timestamp_floor
+from timetier.cluster.operations.sink.run_record import RunRecord
 
 from ..plan import BUCKETS
 from ..trace import show_key, show_timeline

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from timetier.cluster.blocks.block import DecodedBlock
-from timetier.cluster.blocks.link import RECORDS_AT, Block, Link, hold_key, horizon_key
-from timetier.cluster.keys import (
+from timetier.cluster.model.blocks.block import DecodedBlock
+from timetier.cluster.model.blocks.link import RECORDS_AT, Block, Link, hold_key, horizon_key
+from timetier.cluster.model.keys import (
     MIN_TIMESTAMP,
     bucket_of,
     is_system,
@@ -16,11 +16,11 @@ from timetier.cluster.keys import (
     system_timeline,
     timeline_hash,
 )
-from timetier.cluster.messages import ERASE, PUT, WIPE
-from timetier.cluster.replica.state.bucket_summaries import NO_SUMMARY
-from timetier.cluster.replica.state.rows import VERSION_BYTES, decode_row, rows_prefix
-from timetier.cluster.replica.state.sink_bounds import table_prefix_of
-from timetier.cluster.timelines.deleted_spans import DeletedSpan, DeletedSpans, is_erased, span_of, with_span
+from timetier.cluster.model.messages import ERASE, PUT, WIPE
+from timetier.cluster.model.timelines.deleted_spans import DeletedSpan, DeletedSpans, is_erased, span_of, with_span
+from timetier.cluster.nodes.replica.state.bucket_summaries import NO_SUMMARY
+from timetier.cluster.nodes.replica.state.rows import VERSION_BYTES, decode_row, rows_prefix
+from timetier.cluster.nodes.replica.state.sink_bounds import table_prefix_of
 
 from ...helpers.fakes.memory_engine import Batch
 from ..plan import TABLE

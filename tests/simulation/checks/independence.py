@@ -6,9 +6,9 @@ import re
 from collections.abc import Callable, Sequence
 
 from timetier.cluster.errors import TimeTierError
-from timetier.cluster.keys import timeline_hash
-from timetier.cluster.placement.rebalancing import moving_buckets
-from timetier.cluster.sink.report import SinkReport
+from timetier.cluster.model.keys import timeline_hash
+from timetier.cluster.model.placement.rebalancing import moving_buckets
+from timetier.cluster.operations.sink.report import SinkReport
 
 from ..histories.history import Operation, Refused
 from ..plan import BUCKETS, TABLE, Plan, Shape, map_for

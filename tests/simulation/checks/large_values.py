@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from timetier.cluster.backup.format import Manifest
-from timetier.cluster.backup.reader import ColdSource
-from timetier.cluster.backup.table_items import TableItems
-from timetier.cluster.backup.target import Target
-from timetier.cluster.keys import item_key, parts_timeline, split_item_key, timeline_key
-from timetier.cluster.large.manifests import UNKNOWN_PLACE, Stage, decode_manifest
-from timetier.cluster.messages import PUT
-from timetier.cluster.timelines.heads import MANIFEST_TIMESTAMP, head_of
+from timetier.cluster.access.large.manifests import UNKNOWN_PLACE, Stage, decode_manifest
+from timetier.cluster.model.keys import item_key, parts_timeline, split_item_key, timeline_key
+from timetier.cluster.model.messages import PUT
+from timetier.cluster.model.timelines.heads import MANIFEST_TIMESTAMP, head_of
+from timetier.cluster.operations.backup.archive.format import Manifest
+from timetier.cluster.operations.backup.archive.reader import ColdSource
+from timetier.cluster.operations.backup.archive.table_items import TableItems
+from timetier.cluster.operations.backup.archive.target import Target
 
 from ...helpers.support.backup_checks import check_backup
 from ..plan import BUCKETS, RESET_TABLE, TABLE

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from typing import cast
 
-from timetier.cluster.keys import bucket_of
-from timetier.cluster.replica.replica import Replica
-from timetier.cluster.replica.state.meta_rows import MetaRows
-from timetier.cluster.replica.state.row_kinds import TRAITS
-from timetier.cluster.replica.state.rows import prefix_end
-from timetier.cluster.replica.state.sink_bounds import table_prefix_of
-from timetier.cluster.replica.upkeep.moved_cleanup import KINDS
+from timetier.cluster.model.keys import bucket_of
+from timetier.cluster.nodes.replica.replica import Replica
+from timetier.cluster.nodes.replica.state.meta_rows import MetaRows
+from timetier.cluster.nodes.replica.state.row_kinds import TRAITS
+from timetier.cluster.nodes.replica.state.rows import prefix_end
+from timetier.cluster.nodes.replica.state.sink_bounds import table_prefix_of
+from timetier.cluster.nodes.replica.upkeep.moved_cleanup import KINDS
 
 from ..environment.disk import SimEngine
 

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from timetier.cluster.errors import TimeTierError
-from timetier.cluster.messages import FileRemove, FileWrite, Message
-from timetier.cluster.object_stores.store import group_folder
+from timetier.cluster.infra.object_stores.store import group_folder
+from timetier.cluster.model.messages import FileRemove, FileWrite, Message
 
 from ..environment.loop import Life
 from ..environment.object_store import Request, StoreConditions, Stored

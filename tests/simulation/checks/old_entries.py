@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from timetier.cluster.keys import bucket_of, is_system, split_timeline, system_timeline
-from timetier.cluster.messages import DELETE
-from timetier.cluster.replica.state.rows import (
+from timetier.cluster.model.keys import bucket_of, is_system, split_timeline, system_timeline
+from timetier.cluster.model.messages import DELETE
+from timetier.cluster.nodes.replica.state.rows import (
     VERSION_BYTES,
     TimelineMeta,
     decode_row,
@@ -15,7 +15,7 @@ from timetier.cluster.replica.state.rows import (
     prefix_end,
     version_of,
 )
-from timetier.cluster.replica.state.timeline import Timeline
+from timetier.cluster.nodes.replica.state.timeline import Timeline
 
 from ..environment.disk import SimEngine
 from ..trace import show_key, show_timeline

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from math import inf
 
-from timetier.cluster.keys import split_item_key, timeline_key
+from timetier.cluster.model.keys import split_item_key, timeline_key
 
 from ..histories.history import Done, Operation, Write
 from ..plan import BUCKETS, TABLE

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from timetier.cluster.keys import is_internal, is_parts_table, is_system, split_timeline
+from timetier.cluster.model.keys import is_internal, is_parts_table, is_system, split_timeline
 
 from ..trace import show_timeline
 from .truth import Report, Truth

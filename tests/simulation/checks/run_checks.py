@@ -10,13 +10,12 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
-from timetier.cluster.blocks.block import DecodedBlock, checksum, decode_block
-from timetier.cluster.blocks.erasure_rounds import run_timeline
-from timetier.cluster.blocks.link import Block, Link, decode_link
-from timetier.cluster.cache.pages.page import CachedPage
 from timetier.cluster.errors import TimeTierError
-from timetier.cluster.identity.lives import decode_life
-from timetier.cluster.keys import (
+from timetier.cluster.infra.object_stores.store import file_key
+from timetier.cluster.model.blocks.block import DecodedBlock, checksum, decode_block
+from timetier.cluster.model.blocks.erasure_rounds import run_timeline
+from timetier.cluster.model.blocks.link import Block, Link, decode_link
+from timetier.cluster.model.keys import (
     bucket_of,
     is_system,
     split_item_key,
@@ -25,7 +24,8 @@ from timetier.cluster.keys import (
     timeline_hash,
     timestamp_floor,
 )
-from timetier.cluster.messages import (
+from timetier.cluster.model.lives import decode_life
+from timetier.cluster.model.messages import (
     ERASE,
     PUT,
     WIPE,
@@ -38,8 +38,9 @@ from timetier.cluster.messages import (
     Promise,
     unpack_u32,
 )
-from timetier.cluster.object_stores.store import file_key
-from timetier.cluster.replica.state.rows import (
+from timetier.cluster.model.timelines.packed_items import unpack_items
+from timetier.cluster.nodes.cache.pages.page import CachedPage
+from timetier.cluster.nodes.replica.state.rows import (
     TimelineMeta,
     decode_record,
     decode_row,
@@ -52,9 +53,8 @@ from timetier.cluster.replica.state.rows import (
     rows_prefix,
     version_of,
 )
-from timetier.cluster.replica.state.timeline import Timeline
-from timetier.cluster.replica.state.timeline_cache import TimelineCache
-from timetier.cluster.timelines.packed_items import unpack_items
+from timetier.cluster.nodes.replica.state.timeline import Timeline
+from timetier.cluster.nodes.replica.state.timeline_cache import TimelineCache
 
 from ...helpers.fakes.memory_engine import Batch
 from ...helpers.groups.single_accepts import singles
@@ -74,7 +74,7 @@ from .truth import Entry, History, Truth
 from .version_cache import VersionCacheChecks
 
 if TYPE_CHECKING:
-    from timetier.cluster.replica.replica import Replica
+    from timetier.cluster.nodes.replica.replica import Replica
 
     from ..world import World
 

@@ -9,14 +9,14 @@ from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from timetier.cluster.blocks.block import DecodedBlock, checksum
-from timetier.cluster.blocks.erasure_rounds import RECORD_KEY, run_timeline
-from timetier.cluster.blocks.link import Block, Link
-from timetier.cluster.cold.fence import EPOCH_FILE
-from timetier.cluster.keys import timeline_key
-from timetier.cluster.replica.state.timeline import Timeline
-from timetier.cluster.sink.run_record import RUNNING, RunRecord, decode_record, section_key
-from timetier.cluster.timelines.deleted_spans import DeletedSpan, last_version
+from timetier.cluster.model.blocks.block import DecodedBlock, checksum
+from timetier.cluster.model.blocks.erasure_rounds import RECORD_KEY, run_timeline
+from timetier.cluster.model.blocks.link import Block, Link
+from timetier.cluster.model.keys import timeline_key
+from timetier.cluster.model.timelines.deleted_spans import DeletedSpan, last_version
+from timetier.cluster.nodes.cold.fence import EPOCH_FILE
+from timetier.cluster.nodes.replica.state.timeline import Timeline
+from timetier.cluster.operations.sink.run_record import RUNNING, RunRecord, decode_record, section_key
 
 from ..plan import BUCKETS
 from ..trace import show_timeline

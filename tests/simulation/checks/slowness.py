@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Sequence
 
-from timetier.cluster.messages import Accept, Accepts, Message, PeerBatch, Write
+from timetier.cluster.model.messages import Accept, Accepts, Message, PeerBatch, Write
 
 from ..histories.history import Operation, Refused
 from ..plan import BAD_NODE_FAULTS, LONG_KEEP_S, Plan

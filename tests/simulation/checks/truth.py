@@ -10,9 +10,9 @@ import itertools
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from timetier.cluster.messages import ERASE, PUT, WIPE, Life
-from timetier.cluster.timelines.deleted_spans import DeletedSpan, span_of
-from timetier.cluster.timelines.request_stamps import TAG, keyed_id_of, without_holds
+from timetier.cluster.model.messages import ERASE, PUT, WIPE, Life
+from timetier.cluster.model.timelines.deleted_spans import DeletedSpan, span_of
+from timetier.cluster.model.timelines.id_kinds import TAG, keyed_id_of, without_holds
 
 from ..trace import show_key, show_timeline
 

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from timetier.cluster.blocks.erasure_rounds import run_timeline
-from timetier.cluster.catalog.drop_links import notes_timeline
-from timetier.cluster.consumers.positions import STATE_TABLE
-from timetier.cluster.keys import parts_timeline, system_timeline, timeline_key
-from timetier.cluster.large.chunk_notes import unannounced_timeline
-from timetier.cluster.replica.state.rows import TimelineMeta, log_key, meta_key, prefix_end
-from timetier.cluster.replica.state.version_cache import DIGEST_BYTES, DIRTY
-from timetier.cluster.replica.state.version_tracker import VersionTracker
-from timetier.cluster.scaling.placement_log import log_timeline
-from timetier.cluster.timelines.internal import Internal
-from timetier.cluster.timelines.partitions import PARTITIONS
+from timetier.cluster.access.catalog.drop_links import notes_timeline
+from timetier.cluster.access.chunks.notes import unannounced_timeline
+from timetier.cluster.access.consumers.positions import STATE_TABLE
+from timetier.cluster.model.blocks.erasure_rounds import run_timeline
+from timetier.cluster.model.keys import parts_timeline, system_timeline, timeline_key
+from timetier.cluster.model.timelines.internal import Internal
+from timetier.cluster.model.timelines.partitions import PARTITIONS
+from timetier.cluster.nodes.replica.state.rows import TimelineMeta, log_key, meta_key, prefix_end
+from timetier.cluster.nodes.replica.state.version_cache import DIGEST_BYTES, DIRTY
+from timetier.cluster.nodes.replica.state.version_tracker import VersionTracker
+from timetier.cluster.operations.scaling.placement_log import log_timeline
 
 from ..environment.disk import SimDisk, SimEngine
 from ..environment.version_memory import clean_entries

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from random import Random
 
-from timetier.cluster.support.read_threads import Done, Job
+from timetier.cluster.base.support.read_threads import Done, Job
 
 
 class _Threads:

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from timetier.cluster.cold.disk_markers import MARKER_FILE
-from timetier.cluster.cold.file_system import FileStat
+from timetier.cluster.nodes.cold.disk_markers import MARKER_FILE
+from timetier.cluster.nodes.cold.file_system import FileStat
 
 from .disk import ROOMY_BYTES, SimDisk
 from .loop import Life

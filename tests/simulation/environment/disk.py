@@ -16,18 +16,18 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
+from timetier.cluster.base.support.key_ranges import KeyRange, covers, union, within
+from timetier.cluster.base.support.own_folder import OwnFolder
 from timetier.cluster.errors import Corrupt, Unavailable
-from timetier.cluster.identity.folder_identity import _FIELDS, Identity, Refused, first_fields
-from timetier.cluster.replica.state.engine import EngineFailed, RowsUnreadable
-from timetier.cluster.replica.state.lost_timelines import LOST_KEY
-from timetier.cluster.replica.state.row_kinds import FACT, REDIRECT, STAGED
-from timetier.cluster.replica.state.rows import prefix_end
-from timetier.cluster.replica.state.staging import AREA_BYTES
-from timetier.cluster.replica.upkeep.gaps import note_gaps
-from timetier.cluster.storage.rocksdb.engine import indicates_damage
-from timetier.cluster.storage.rocksdb.wal_recovery import find_gap
-from timetier.cluster.support.key_ranges import KeyRange, covers, union, within
-from timetier.cluster.support.own_folder import OwnFolder
+from timetier.cluster.infra.folders.folder_identity import _FIELDS, Identity, Refused, first_fields
+from timetier.cluster.nodes.replica.state.engine import EngineFailed, RowsUnreadable
+from timetier.cluster.nodes.replica.state.lost_timelines import LOST_KEY
+from timetier.cluster.nodes.replica.state.row_kinds import FACT, REDIRECT, STAGED
+from timetier.cluster.nodes.replica.state.rows import prefix_end
+from timetier.cluster.nodes.replica.state.staging import AREA_BYTES
+from timetier.cluster.nodes.replica.upkeep.gaps import note_gaps
+from timetier.cluster.nodes.storage.rocksdb.engine import indicates_damage
+from timetier.cluster.nodes.storage.rocksdb.wal_recovery import find_gap
 
 from ...helpers.fakes.memory_engine import Batch, BatchingEngine
 from .loop import Crashed, Life

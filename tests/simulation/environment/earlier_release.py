@@ -16,11 +16,12 @@ from typing import Any
 from unittest import mock
 
 import msgspec
-from timetier.cluster import errors, messages
-from timetier.cluster.carriers.base import Then, begin_task
-from timetier.cluster.client.batches import Batch
-from timetier.cluster.messages import Message
-from timetier.cluster.placement.topology import Topology
+from timetier.cluster import errors
+from timetier.cluster.api.client.batches import Batch
+from timetier.cluster.infra.carriers.base import Then, begin_task
+from timetier.cluster.model import messages
+from timetier.cluster.model.messages import Message
+from timetier.cluster.model.placement.topology import Topology
 
 from .network import SimCarrier
 

@@ -12,9 +12,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from msgspec.msgpack import decode, encode
-from timetier.cluster.messages import CheckpointFiles
-from timetier.cluster.storage.data_folder import INCOMING_FOLDER
-from timetier.cluster.storage.rocksdb.engine import DurableEngine
+from timetier.cluster.model.messages import CheckpointFiles
+from timetier.cluster.nodes.storage.data_folder import INCOMING_FOLDER
+from timetier.cluster.nodes.storage.rocksdb.engine import DurableEngine
 
 from .disk import EngineFolder, SimDisk
 from .loop import Life

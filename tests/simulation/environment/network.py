@@ -13,7 +13,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from random import Random
 
-from timetier.cluster.carriers.base import (
+from timetier.cluster.errors import ProtocolError
+from timetier.cluster.infra.carriers.base import (
     CallError,
     Handler,
     Then,
@@ -21,9 +22,8 @@ from timetier.cluster.carriers.base import (
     begin_task,
     decode_answer,
 )
-from timetier.cluster.errors import ProtocolError
-from timetier.cluster.messages import Message, PeerBatch, encode
-from timetier.cluster.placement.address import Address
+from timetier.cluster.model.messages import Message, PeerBatch, encode
+from timetier.cluster.model.placement.address import Address
 
 from ..trace import Trace
 from .loop import WORLD, Life, SimLoop

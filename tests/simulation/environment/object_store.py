@@ -13,7 +13,14 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any
 
-from timetier.cluster.object_stores.store import LIST_PAGE, NoSuchKey, ObjectInfo, ObjectPart, Trouble, store_error
+from timetier.cluster.infra.object_stores.store import (
+    LIST_PAGE,
+    NoSuchKey,
+    ObjectInfo,
+    ObjectPart,
+    Trouble,
+    store_error,
+)
 
 from ..plan import BASE_US
 from ..trace import Trace

@@ -6,7 +6,7 @@ from random import Random
 from typing import Any
 
 import numpy as np
-from timetier.cluster.replica.state.version_cache import HEADER_BYTES, ROW_BYTES, CacheOwner, VersionCache
+from timetier.cluster.nodes.replica.state.version_cache import HEADER_BYTES, ROW_BYTES, CacheOwner, VersionCache
 
 from .disk import SimDisk
 from .loop import Life

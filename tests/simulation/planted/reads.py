@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from timetier.cluster.cache.read_lanes import ReadLane
-from timetier.cluster.cache.read_scheduler import ReadScheduler
+from timetier.cluster.nodes.cache.read_lanes import ReadLane
+from timetier.cluster.nodes.cache.read_scheduler import ReadScheduler
 
 from .planting import Bug, Edit, Wrap
 

@@ -9,16 +9,16 @@ from typing import Any
 
 import msgspec
 import pyarrow.fs
-from timetier.cluster.backup.format import Manifest
-from timetier.cluster.backup.held_up import unless_held_up
-from timetier.cluster.backup.order import BackupSettings
-from timetier.cluster.backup.reader import find_backup
-from timetier.cluster.backup.take import take_backup
-from timetier.cluster.backup.target import Target
-from timetier.cluster.carriers.base import Then
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.messages import BeginCut, DumpCut, Message
-from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.infra.carriers.base import Then
+from timetier.cluster.model.messages import BeginCut, DumpCut, Message
+from timetier.cluster.operations.backup.archive.format import Manifest
+from timetier.cluster.operations.backup.archive.reader import find_backup
+from timetier.cluster.operations.backup.archive.target import Target
+from timetier.cluster.operations.backup.take.held_up import unless_held_up
+from timetier.cluster.operations.backup.take.order import BackupSettings
+from timetier.cluster.operations.backup.take.take import take_backup
+from timetier.cluster.operations.sink.settings import SinkSettings
 
 from ...helpers.fakes.memory_files import MemoryFiles
 from ..checks.large_values import check_backed_up_values

@@ -6,12 +6,12 @@ import asyncio
 from contextlib import suppress
 from typing import Any
 
-from timetier.cluster.consumers.groups import Group
-from timetier.cluster.consumers.lag import Bookmarks, measure_groups
-from timetier.cluster.consumers.positions import OtherGeneration
+from timetier.cluster.access.consumers.groups import Group
+from timetier.cluster.access.consumers.lag import Bookmarks, measure_groups
+from timetier.cluster.access.consumers.positions import OtherGeneration
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.scripting.effects import Script
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.infra.scripting.effects import Script
 
 from ..environment.loop import Life
 from ..plan import BASE_US, TABLE, stream

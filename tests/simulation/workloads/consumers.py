@@ -14,17 +14,17 @@ from random import Random
 from typing import Any
 
 import pytest
-from timetier.cluster.catalog import change_waits, table_changes
-from timetier.cluster.client.consumers import backlogs, worker
-from timetier.cluster.consumers import beginning, behind, group_calls, portions, positions, sweeps
+from timetier.cluster.access.catalog import change_waits, table_changes
+from timetier.cluster.access.consumers import beginning, behind, group_calls, portions, positions, sweeps
+from timetier.cluster.access.requests.write_requests import WriteRequest
+from timetier.cluster.api.client.consumers import backlogs, worker
 from timetier.cluster.errors import OutcomeUnknown, Unavailable
-from timetier.cluster.keys import item_key, split_item_key, timeline_key
-from timetier.cluster.messages import PUT
-from timetier.cluster.replica.queries import later_changes
-from timetier.cluster.replica.state import kept_changes
-from timetier.cluster.timelines.erasures import digest_of
-from timetier.cluster.timelines.partitions import partition_of
-from timetier.cluster.transport.write_requests import WriteRequest
+from timetier.cluster.model.keys import item_key, split_item_key, timeline_key
+from timetier.cluster.model.messages import PUT
+from timetier.cluster.model.timelines.erasures import digest_of
+from timetier.cluster.model.timelines.partitions import partition_of
+from timetier.cluster.nodes.replica.queries import later_changes
+from timetier.cluster.nodes.replica.state import kept_changes
 
 from ..checks.consumer_copies import ALL_CHANGES, DELETIONS_ARRIVE, ConsumerCopy, first_waiting
 from ..checks.truth import History

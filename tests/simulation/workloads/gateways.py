@@ -10,8 +10,8 @@ from itertools import count
 from random import Random
 from typing import Any
 
+from timetier.cluster.access.requests.keyed_writes import IdempotencyKey
 from timetier.cluster.errors import Expired, ItemExists, KeyReused, OutcomeUnknown, VersionConflict, WriteManyError
-from timetier.cluster.transport.keyed_writes import IdempotencyKey
 
 WRITES = {"put", "put_many", "append", "append_many", "delete", "delete_timeline", "delete_range", "apply", "pop"}
 

@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.keys import timeline_key
+from timetier.cluster.model.keys import timeline_key
 
 from ..checks.slowness import NONE_FAILS_IN_MOVES
 from ..plan import BUCKETS, TABLE, stream

@@ -9,12 +9,9 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import msgspec
-from timetier.cluster.blocks.block import decode_block
-from timetier.cluster.blocks.striping import STRIPE_LIMITS, StripeLimits
-from timetier.cluster.cold_placement import ObjectPrefix
-from timetier.cluster.datasets.block_source import MAX_PARALLEL_READS, BlockSource
-from timetier.cluster.datasets.live_blocks import LiveBlock, live_blocks, visible_rows
-from timetier.cluster.datasets.overlays import OverlaySettings
+from timetier.cluster.access.datasets.block_source import MAX_PARALLEL_READS, BlockSource
+from timetier.cluster.access.datasets.live_blocks import LiveBlock, live_blocks, visible_rows
+from timetier.cluster.access.datasets.overlays import OverlaySettings
 from timetier.cluster.errors import (
     InvalidRequest,
     OutcomeUnknown,
@@ -22,25 +19,28 @@ from timetier.cluster.errors import (
     TimeTierError,
     Unavailable,
 )
-from timetier.cluster.keys import (
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.infra.scripting.effects import Script, Sleep
+from timetier.cluster.infra.scripting.view import View
+from timetier.cluster.model.blocks.block import decode_block
+from timetier.cluster.model.blocks.striping import STRIPE_LIMITS, StripeLimits
+from timetier.cluster.model.keys import (
     item_key,
     timeline_hash,
     timeline_key,
     timestamp_floor,
 )
-from timetier.cluster.placement.rebalancing import Rebalancing
-from timetier.cluster.scaling.mover import Mover, MoveSettings, finish_steps, move_buckets
-from timetier.cluster.scaling.placement_log import change, read_rebalancing
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.scripting.effects import Script, Sleep
-from timetier.cluster.scripting.view import View
-from timetier.cluster.sink import script as sink_script
-from timetier.cluster.sink.block_moves import move_blocks
-from timetier.cluster.sink.in_shares import SinkWork, find_absent, sink_in_shares
-from timetier.cluster.sink.ownership import check_prefix, claim_prefix, follow_folders
-from timetier.cluster.sink.plan import CutOffs, chosen_cut_offs
-from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.sink.turns import Cadence
+from timetier.cluster.model.placement.cold_placement import ObjectPrefix
+from timetier.cluster.model.placement.rebalancing import Rebalancing
+from timetier.cluster.operations.scaling.mover import Mover, MoveSettings, finish_steps, move_buckets
+from timetier.cluster.operations.scaling.placement_log import change, read_rebalancing
+from timetier.cluster.operations.sink import script as sink_script
+from timetier.cluster.operations.sink.block_moves import move_blocks
+from timetier.cluster.operations.sink.in_shares import SinkWork, find_absent, sink_in_shares
+from timetier.cluster.operations.sink.ownership import check_prefix, claim_prefix, follow_folders
+from timetier.cluster.operations.sink.plan import CutOffs, chosen_cut_offs
+from timetier.cluster.operations.sink.settings import SinkSettings
+from timetier.cluster.operations.sink.turns import Cadence
 
 from ..checks.consumer_copies import PURGES
 from ..checks.datasets import Shown

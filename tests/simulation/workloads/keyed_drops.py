@@ -8,10 +8,10 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from timetier.cluster.carriers.base import Then
 from timetier.cluster.errors import OutcomeUnknown
-from timetier.cluster.keys import timeline_key
-from timetier.cluster.messages import PUT, WIPE, AskOwners, Message, Write
+from timetier.cluster.infra.carriers.base import Then
+from timetier.cluster.model.keys import timeline_key
+from timetier.cluster.model.messages import PUT, WIPE, AskOwners, Message, Write
 
 from ..plan import BUCKETS, TABLE, stream
 from ..world import World

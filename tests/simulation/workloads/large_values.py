@@ -13,25 +13,32 @@ from random import Random
 from typing import Any
 
 import pytest
-from timetier.cluster.blocks.link import FENCE_KEY, horizon_key
-from timetier.cluster.catalog.horizon_lowering import lower_horizon
-from timetier.cluster.client import whole_values
-from timetier.cluster.client.arguments import append_request
-from timetier.cluster.client.batches import Batch
+from timetier.cluster.access.catalog.horizon_lowering import lower_horizon
+from timetier.cluster.access.large import reading, upload
+from timetier.cluster.access.large.collector import Collector
+from timetier.cluster.access.requests.pages import Page
+from timetier.cluster.access.requests.single_calls import write_one
+from timetier.cluster.access.requests.write_requests import WriteRequest
+from timetier.cluster.api.client import whole_values
+from timetier.cluster.api.client.arguments import append_request
+from timetier.cluster.api.client.batches import Batch
 from timetier.cluster.errors import Corrupt, Expired, ItemExists, OutcomeUnknown, Unavailable, VersionConflict
-from timetier.cluster.keys import bucket_of, item_key, parts_timeline, split_item_key, system_timeline, timestamp_floor
-from timetier.cluster.large import reading, upload
-from timetier.cluster.large.collector import Collector
-from timetier.cluster.messages import PUT, Write
-from timetier.cluster.scripting.drive import drive
-from timetier.cluster.scripting.effects import Script, Sleep
-from timetier.cluster.sink import large_values
-from timetier.cluster.timelines import heads
-from timetier.cluster.timelines.appends import append_id
-from timetier.cluster.timelines.heads import MANIFEST_TIMESTAMP
-from timetier.cluster.transport.pages import Page
-from timetier.cluster.transport.single_calls import write_one
-from timetier.cluster.transport.write_requests import WriteRequest
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.infra.scripting.effects import Script, Sleep
+from timetier.cluster.model.blocks.link import FENCE_KEY, horizon_key
+from timetier.cluster.model.keys import (
+    bucket_of,
+    item_key,
+    parts_timeline,
+    split_item_key,
+    system_timeline,
+    timestamp_floor,
+)
+from timetier.cluster.model.messages import PUT, Write
+from timetier.cluster.model.timelines import heads
+from timetier.cluster.model.timelines.appends import append_id
+from timetier.cluster.model.timelines.heads import MANIFEST_TIMESTAMP
+from timetier.cluster.operations.sink import large_values
 
 from ..checks.large_values import OWNER, RESET_TIMELINE, TIMELINE, WHOLE, check_places
 from ..plan import BASE_US, BUCKETS, RESET_TABLE, TABLE, stream

@@ -5,9 +5,9 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
-from timetier.cluster.admin.losses import LossReport, find_losses, mark_mended
-from timetier.cluster.backup.dependents import mend_dependents
-from timetier.cluster.scripting.drive import drive
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.operations.admin.losses import LossReport, find_losses, mark_mended
+from timetier.cluster.operations.backup.salvage.dependents import mend_dependents
 
 from ..plan import stream
 from ..world import World

@@ -13,11 +13,11 @@ from threading import Thread
 from typing import Any, TypeVar
 
 import pytest
-from timetier.cluster.catalog.timeline_listing import list_timelines
-from timetier.cluster.client.store import AsyncStore
+from timetier.cluster.access.catalog.timeline_listing import list_timelines
+from timetier.cluster.api.client.store import AsyncStore
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_prefix, item_key
-from timetier.cluster.scripting.drive import drive
+from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.model.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_prefix, item_key
 
 from ..checks.datasets import Shown
 from ..environment import earlier_release

@@ -7,8 +7,9 @@ import contextlib
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
-from timetier.cluster.client.batches import Batch
-from timetier.cluster.client.table import with_unit
+from timetier.cluster.access.requests.table_unit import TableUnit
+from timetier.cluster.api.client.batches import Batch
+from timetier.cluster.api.client.table import with_unit
 from timetier.cluster.errors import (
     Expired,
     InvalidRequest,
@@ -19,7 +20,7 @@ from timetier.cluster.errors import (
     VersionConflict,
     WriteManyError,
 )
-from timetier.cluster.keys import (
+from timetier.cluster.model.keys import (
     MIN_TIMESTAMP,
     decode_token,
     item_key,
@@ -27,10 +28,9 @@ from timetier.cluster.keys import (
     timeline_key,
     timestamp_floor,
 )
-from timetier.cluster.messages import DELETE, ERASE, PUT, WIPE
-from timetier.cluster.timelines.deleted_spans import span_key
-from timetier.cluster.timelines.fences import NO_ITEM_KEY
-from timetier.cluster.transport.table_unit import TableUnit
+from timetier.cluster.model.messages import DELETE, ERASE, PUT, WIPE
+from timetier.cluster.model.timelines.deleted_spans import span_key
+from timetier.cluster.model.timelines.fences import NO_ITEM_KEY
 
 from ..checks.clocks import IN_FORMER_UNIT
 from ..checks.expiry import EXPIRED_WRITE

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any, TypeVar
 
-from timetier.cluster.keys import is_system
-from timetier.cluster.messages import Write
-from timetier.cluster.scripting.effects import Call, Script, Sleep
+from timetier.cluster.infra.scripting.effects import Call, Script, Sleep
+from timetier.cluster.model.keys import is_system
+from timetier.cluster.model.messages import Write
 
 T = TypeVar("T")
 

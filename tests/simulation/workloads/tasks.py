@@ -9,10 +9,10 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from timetier.cluster.carriers.base import Then
-from timetier.cluster.keys import is_system
-from timetier.cluster.messages import Message, Write
-from timetier.cluster.scripting.shares import Connection, Runner, Share, Site
+from timetier.cluster.infra.carriers.base import Then
+from timetier.cluster.infra.scripting.shares import Connection, Runner, Share, Site
+from timetier.cluster.model.keys import is_system
+from timetier.cluster.model.messages import Message, Write
 
 if TYPE_CHECKING:
     from .jobs import Jobs

@@ -13,14 +13,14 @@ from random import Random
 from typing import Any
 
 import pytest
-from timetier.cluster.client.consumers import backlogs
-from timetier.cluster.client.watches import subscriptions, watch
+from timetier.cluster.api.client.consumers import backlogs
+from timetier.cluster.api.client.watches import subscriptions, watch
 from timetier.cluster.errors import TimeTierError
-from timetier.cluster.keys import MIN_TIMESTAMP, item_key, split_item_key, timeline_key
-from timetier.cluster.messages import DELETE, ERASE, PUT, WIPE
-from timetier.cluster.replica.queries import watchers
-from timetier.cluster.timelines.deleted_spans import NO_SPAN, bound_position, span_of
-from timetier.cluster.timelines.fences import NO_ITEM_KEY, is_expiry
+from timetier.cluster.model.keys import MIN_TIMESTAMP, item_key, split_item_key, timeline_key
+from timetier.cluster.model.messages import DELETE, ERASE, PUT, WIPE
+from timetier.cluster.model.timelines.deleted_spans import NO_SPAN, bound_position, span_of
+from timetier.cluster.model.timelines.fences import NO_ITEM_KEY, is_expiry
+from timetier.cluster.nodes.replica.queries import watchers
 
 from ..checks.truth import Entry
 from ..environment.loop import Life

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from timetier.cluster.carriers.base import CallError, Carrier
-from timetier.cluster.keys import (
+from timetier.cluster.infra.carriers.base import CallError, Carrier
+from timetier.cluster.model.keys import (
     is_internal,
     is_system,
     split_item_key,
@@ -17,8 +17,8 @@ from timetier.cluster.keys import (
     timeline_hash,
     timeline_key,
 )
-from timetier.cluster.messages import Settle, pack_i64
-from timetier.cluster.timelines.fences import NO_ITEM_KEY
+from timetier.cluster.model.messages import Settle, pack_i64
+from timetier.cluster.model.timelines.fences import NO_ITEM_KEY
 
 from ..environment.loop import Life
 from ..histories.history import Expire, Recorder, Write, append, delete, key_of, wipe

@@ -1,0 +1,63 @@
+"""Cold datasets of a table, for `AsyncTable.cold_dataset` and similar methods."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import pyarrow.dataset as ds
+
+from ...infra.scripting.drive import drive
+from ...infra.scripting.effects import Script
+from ...model.keys import bucket_prefix, parts_table
+from .access import RunOnLoop, TableAccess
+from .cold_scan import ColdScan
+from .dataset import DatasetColumns, open_dataset
+from .live_blocks import Fragment, live_blocks
+from .overlays import OverlaySettings
+from .table_dataset import TableDataset
+from .whole_table import TableScan
+
+
+class LiveData(NamedTuple):
+    """The contents of a table's dataset: plain data that can be sent to any reader."""
+
+    table: str
+    fragments: list[Fragment]
+    shape: DatasetColumns
+
+
+class WholeTable(NamedTuple):
+    """What a reader in another process needs to know to read all of a table."""
+
+    table: str
+    buckets: int
+    shape: DatasetColumns
+
+
+async def live_data_of(
+    table: TableAccess, *, text: bool, times: bool, settings: OverlaySettings | None = None
+) -> LiveData:
+    """Find the live blocks of a table at an instant after the call. Raises InvalidRequest, Unavailable."""
+    shape = DatasetColumns(table.policy, text=text, times=times)
+    fragments = await drive(live_blocks(table.view, table.name.encode(), settings), table.carrier)
+    return LiveData(table.name, fragments, shape)
+
+
+def _ever_had_large_values(table: TableAccess) -> Script[bool]:
+    cursor = bucket_prefix(0)
+    while cursor:
+        found, cursor = yield from table.list_timelines(parts_table(table.name.encode()), b"", cursor, 1, brief=True)
+        if found:
+            return True
+    return False
+
+
+async def dataset_of(
+    table: TableAccess, *, text: bool, times: bool, run: RunOnLoop, settings: OverlaySettings | None = None
+) -> ds.Dataset:
+    """Create a dataset of the live rows of a table. Raises InvalidRequest, Unavailable."""
+    data = await live_data_of(table, text=text, times=times, settings=settings)
+    scan = TableScan(table, run, data.shape)
+    if bool(data.fragments) and await drive(_ever_had_large_values(table), table.carrier):
+        return TableDataset(ColdScan(scan, data.fragments))
+    return open_dataset(data.table, data.fragments, data.shape, scan.source.read)

@@ -1,0 +1,1 @@
+"""What knows nothing of timelines: general tools (`support/`), and the types of what nodes report (`status/`)."""

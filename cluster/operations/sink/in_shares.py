@@ -1,0 +1,205 @@
+"""A run of the sink with a share for each cold group, side by side (`scripting/shares.py`).
+
+Files, fences and garbage belong to one cold group, and so do the blocks of each bucket. So a share is a run of its own
+(`script.py`) for the buckets of its cold group, with its own epoch and section of the record (`run_record.py`). One
+that is repeated is like a run after a crash. The run itself does what concerns all: it takes the record, claims the
+prefix of an object store, migrates chunks, and purges storage and cache nodes.
+
+While blocks move between cold groups, the links of a bucket name several. Then the run is not divided.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+import msgspec
+
+from ...errors import Unavailable
+from ...infra.scripting.absent_groups import absent_storage_groups
+from ...infra.scripting.drive import drive
+from ...infra.scripting.effects import Script
+from ...infra.scripting.rate_limits import NO_LIMITS
+from ...infra.scripting.replicas import Query
+from ...infra.scripting.shares import ProgressSum, Runner, Share, Site
+from ...infra.scripting.view import View
+from ...model.messages import Ping, Pong
+from ...model.placement.bucket_set import BucketSet
+from ...model.placement.topology import Topology
+from .chunks.migration import find_chunks, migrate_chunks
+from .erasure import purge_nodes
+from .object_calls import tokens_for
+from .report import MAX_ERRORS, SinkProgress, SinkReport
+from .run import ObjectStores, SinkRun, TableSink
+from .run_record import RunRecord, ShareEpoch
+from .script import Sinker, close_run, new_run, take_epoch
+from .settings import SinkSettings
+from .turns import Cadence
+
+
+class SinkWork(NamedTuple):
+    """What a run is to do, beside its tables; see `sink`."""
+
+    check_files: bool = False
+    erase_within_s: float = 0.0
+    purge: bool = False
+    cadence: Cadence | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _Order:
+    """What each share is told; see `SinkRun`. `head`: the record. `elapsed_s`: since the run began."""
+
+    head: RunRecord
+    tables: Sequence[TableSink]
+    settings: SinkSettings
+    work: SinkWork
+    elapsed_s: float
+    stores: ObjectStores
+    absent: Mapping[int, str]
+    awaited: set[int]
+    unconfirmed_us: int | None
+    collected_us: int | None
+    uncollected: str
+
+
+def find_absent(view: View, settings: SinkSettings) -> Script[dict[int, str]]:
+    """Return the storage groups that a run leaves out. With only one there is nothing to gain."""
+    groups = range(view.routing.topology.storage_groups if view.has_several_groups else 0)
+    return absent_storage_groups(view, groups, settings.call_timeout_s, settings.attempts * settings.back_off_s)
+
+
+async def sink_in_shares(
+    runner: Runner,
+    tables: Sequence[TableSink],
+    *,
+    run: str,
+    now_us: int,
+    settings: SinkSettings,
+    work: SinkWork,
+    absent: Mapping[int, str],
+    progress: Callable[[SinkProgress], None] = lambda _: None,
+) -> SinkReport:
+    """Run the sink once, as `sink` does. `absent`: the result of `find_absent`."""
+    assert runner.connection is not None, "the sink needs a cluster"
+    view, carrier = runner.connection
+    whole = new_run(view, tables, run, now_us, settings, work.erase_within_s, work.purge, absent)
+    routing, limits = view.routing, whole.settings.limits
+    groups = _groups_with_shares(routing.topology)
+    with whole.until_fenced():
+        if not await drive(whole.limited(take_epoch(whole, groups), limits), carrier):
+            return whole.report
+        if not whole.epoch.record.sections:
+            await drive(whole.limited(Sinker(whole, progress).work(*work), limits), carrier)
+            return whole.report
+        order = await drive(whole.limited(_prepare(whole, groups, work), limits), carrier)
+        total = routing.topology.buckets * len(tables)
+        progress_sum = ProgressSum(
+            lambda done, rows, raw_bytes: progress(SinkProgress("", done, total, rows, raw_bytes))
+        )
+        shares = [
+            Share(
+                f"sink of cold group {group}",
+                partial(_sink_share, order, group, routing.buckets_of_cold_group(group).tolist()),
+                routing.topology.cold_nodes(group),
+                on_progress=progress_sum.of_share(),
+            )
+            for group in groups
+        ]
+        outcomes = dict(zip(groups, await runner.outcomes(shares), strict=True))
+        await drive(whole.limited(_conclude(whole, outcomes, work), limits), carrier)
+    whole.report.seconds = view.now() - whole.began_s
+    return whole.report
+
+
+def _groups_with_shares(topology: Topology) -> list[int]:
+    """Return the cold groups, or none if a run is not divided."""
+    is_moving = topology.cold_growth is not None and topology.cold_growth.is_under_way
+    groups = topology.used_cold_groups
+    return groups if len(groups) > 1 and not is_moving else []
+
+
+def _prepare(run: SinkRun, groups: Sequence[int], work: SinkWork) -> Script[_Order]:
+    """Do what comes before the shares. Raises Fenced."""
+    if run.url_of(groups[0]):  # all are under one prefix, and claims that overlap would fail
+        nodes = {node: group for group in groups for node in run.cold_nodes(group)}
+        answering, _ = yield from Query(Ping(), Pong, run.settings.patience).ask_all(nodes)
+        yield from tokens_for(run, next((nodes[node] for node in answering), groups[0]))
+    yield from run.timed("chunks", find_chunks(run, purge=work.purge, has_no_blocks=False))
+    yield from run.timed("chunks", migrate_chunks(run, purge=work.purge))
+    return _Order(
+        run.epoch.record,
+        run.tables,
+        run.settings,
+        work,
+        run.view.now() - run.began_s,
+        run.stores,
+        run.absent,
+        run.awaited,
+        run.unconfirmed_us,
+        run.collected_us,
+        run.uncollected,
+    )
+
+
+async def _sink_share(order: _Order, group: int, buckets: Sequence[int], site: Site) -> SinkReport:
+    view, head, settings = site.view, order.head, order.settings
+    run = SinkRun(
+        view,
+        settings,
+        head.run,
+        order.tables,
+        head.started_us,
+        view.now() - order.elapsed_s - site.delay_s,
+        ShareEpoch(view, settings, head, group, site.attempt),
+        SinkReport(head.run),
+        deepcopy(order.stores),
+        collected_us=order.collected_us,
+        uncollected=order.uncollected,
+        unconfirmed_us=order.unconfirmed_us,
+        cold_group=group,
+        own=BucketSet.of(buckets, view.routing.topology.buckets),
+        absent=order.absent,
+        awaited=order.awaited,
+    )
+    sinker = Sinker(run, lambda now: site.progress((now.buckets_done, now.rows, now.raw_bytes)))
+    limits = NO_LIMITS if settings.limits == NO_LIMITS else lambda: settings.limits.times(site.rate_portion())
+    await drive(run.limited(sinker.execute(*order.work), limits), site.carrier)
+    return run.report
+
+
+def _conclude(run: SinkRun, outcomes: Mapping[int, SinkReport | Unavailable], work: SinkWork) -> Script[None]:
+    """Merge the reports of the shares, and do what comes after them. Raises Fenced."""
+    reports = {}
+    for group, outcome in outcomes.items():
+        if isinstance(outcome, Unavailable):
+            outcome = SinkReport(run.run, errors=[f"the share of cold group {group} has not ended: {outcome.message}"])
+        run.report.add_share(outcome)
+        reports[group] = outcome
+    erasure = run.epoch.record.erasure
+    if work.erase_within_s:
+        _merge_erasure(run.report, reports, erasure.erased_us / 1e6)
+        erased_us = round(run.report.erased_before * 1e6)
+        erasure = msgspec.structs.replace(erasure, erased_us=erased_us, within_s=work.erase_within_s)
+    if work.purge and not run.report.fenced:
+        yield from run.timed("erase", purge_nodes(run))
+    # The run writes no files itself, so it leaves nothing to be checked.
+    yield from run.timed(
+        "epoch", close_run(run, {"erasure": erasure, "unclean": [], "full": False, "overflowed": False})
+    )
+
+
+def _merge_erasure(report: SinkReport, shares: Mapping[int, SinkReport], before: float) -> None:
+    """`before`: the time up to which all groups were erased earlier; a share that has stopped early reports none."""
+    erased = {group: share.erased_before or before for group, share in shares.items()}
+    report.erased_by_cold_group = {str(group): time_s for group, time_s in erased.items()}
+    report.erased_before = min(erased.values())
+    report.erasure_overdue_s = max(share.erasure_overdue_s for share in shares.values())
+    report.erasure_waits_for = [
+        reason if reason.startswith(f"cold group {group} ") else f"cold group {group}: {reason}"
+        for group in sorted(shares, key=erased.__getitem__)
+        for reason in shares[group].erasure_waits_for
+    ][:MAX_ERRORS]
