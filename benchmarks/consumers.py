@@ -16,7 +16,6 @@ import asyncio
 import json
 import multiprocessing
 import os
-import shutil
 import subprocess
 import sys
 import time
@@ -34,7 +33,7 @@ from timetier.jobs.bench.data import Dataset
 from timetier.jobs.commands.common import table_of
 
 from .harness.command import Output, Report, output_options, progress, temporary_folder
-from .harness.earlier import earlier_option
+from .harness.earlier import earlier_option, with_earlier_release
 from .harness.machine import describe_machine
 from .harness.nodes import NodeProcesses, open_store, topology_in, with_one_replica
 from .harness.prefill import fill
@@ -351,9 +350,7 @@ def _figures(row: str, options: Options) -> Figures:
 
 def _earlier_figures(row: str, options: Options, checkout: Path) -> Figures:
     """Measure a row with another release, which gets this file on top of its own harness. Raises WorkerError."""
-    with temporary_folder("code") as code:
-        (code / "timetier").symlink_to(checkout)
-        shutil.copy(__file__, shutil.copytree(checkout / "benchmarks", code / "benchmarks"))
+    with with_earlier_release(checkout, Path(__file__)) as code:
         command = [sys.executable, "-m", "benchmarks.consumers", "--json", "--rounds=1", f"--row={row}"]
         command += [f"--way={way}" for way in options.ways if way != "redis"]
         command += [f"--workers={count}" for count in options.workers] + (["--quick"] if options.quick else [])

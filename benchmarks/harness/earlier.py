@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from .command import temporary_folder
+from .layouts import with_imports_of
 
 earlier_option = click.option(
     "--earlier",
@@ -22,10 +23,14 @@ earlier_option = click.option(
 def with_earlier_release(checkout: Path, benchmark: Path) -> Iterator[Path]:
     """Provide a folder with the release as `timetier`, and with its `benchmarks`, of which one is today's.
 
-    `benchmark`: that one's folder. It runs on the earlier harness, which knows how to start those nodes.
+    `benchmark`: that one's folder or file. It runs on the earlier harness, which knows how to start those nodes.
     """
     with temporary_folder("code") as code:
         (code / "timetier").symlink_to(checkout)
         shutil.copytree(checkout / "benchmarks", code / "benchmarks")
-        shutil.copytree(benchmark, code / "benchmarks" / benchmark.name, dirs_exist_ok=True)
+        copy = code / "benchmarks" / benchmark.name
+        if benchmark.is_dir():
+            shutil.copytree(benchmark, copy, dirs_exist_ok=True)
+        for file in benchmark.rglob("*.py") if benchmark.is_dir() else [benchmark]:
+            (copy / file.relative_to(benchmark)).write_text(with_imports_of(checkout, file.read_text()))
         yield code

@@ -163,8 +163,10 @@ def run_plan(
         if plan.shape.has_scanners:
             tighten_scans(patches, has_earlier=plan.shape.upgrades)
         if plan.shape.upgrades:
-            patches.setattr(earlier_release.module("carriers.base"), "_begun", set())
-            patches.setattr(earlier_release.module("replica.state.journal").Journal, "_old_enough", Journal._old_enough)
+            patches.setattr(earlier_release.module("infra.carriers.base"), "_begun", set())
+            patches.setattr(
+                earlier_release.module("nodes.replica.state.journal").Journal, "_old_enough", Journal._old_enough
+            )
         run = _Run(plan, outcome, verbose, first_only, only_check)
         patches.setattr(carriers, "failure", run.failure)
         run.go()

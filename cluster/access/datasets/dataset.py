@@ -23,6 +23,7 @@ import pyarrow.dataset as ds
 import pyarrow.fs as fs
 
 from ...errors import InvalidRequest
+from ...former_paths import pickled_by_former_path
 from ...model.blocks.block import SCHEMA, decode_block
 from ...model.blocks.ipc_file import head_of, message_of, tail_of
 from ...model.placement.topology import TablePolicy
@@ -37,6 +38,7 @@ _SEEN_FILES = 4  # Arrow opens a file to read its schema, and soon again to read
 ReadBlocks = Callable[[Sequence[LiveBlock]], list[bytes]]
 
 
+@pickled_by_former_path
 class DatasetColumns:
     """Columns of a dataset.
 

@@ -19,6 +19,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
+from ...former_paths import pickled_by_former_path
 from ...infra.scripting.effects import Script
 from ...infra.scripting.view import View
 from ...model.blocks.link import Block, Link
@@ -63,6 +64,7 @@ class LiveBlock(msgspec.Struct, array_like=True, frozen=True):
         return not (self.items or self.wiped or self.erased) and self.horizon <= self.oldest
 
 
+@pickled_by_former_path
 class Fragment(NamedTuple):
     """Some live blocks, encoded. `oldest`, `newest`: bounds of their timestamps. `rows`: including hidden ones.
 

@@ -23,6 +23,7 @@ import pyarrow as pa
 import xxhash
 
 from ...errors import Unavailable
+from ...former_paths import pickled_by_former_path
 
 JOURNAL_BYTES = 4 << 30
 SEGMENT_BYTES = 8 << 20  # a segment ends with the scan by which it reaches this size, before compression
@@ -34,6 +35,7 @@ Scan = Callable[[range], Iterable[pa.RecordBatch]]
 """Reads the present items of some buckets."""
 
 
+@pickled_by_former_path
 class Chunk(NamedTuple):
     """Where a part of a segment was written in the journal's file."""
 
@@ -41,6 +43,7 @@ class Chunk(NamedTuple):
     size: int
 
 
+@pickled_by_former_path
 class Segment(NamedTuple):
     """The items of some buckets as an Arrow stream. `end`: the bucket after the last."""
 
@@ -58,6 +61,7 @@ class Journal(Protocol):
     def read(self, chunk: Chunk) -> bytes: ...
 
 
+@pickled_by_former_path
 class ReadJournal:
     """The segments of one pass over a table, at most one for each bucket.
 

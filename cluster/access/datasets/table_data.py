@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 import pyarrow.dataset as ds
 
+from ...former_paths import pickled_by_former_path
 from ...infra.scripting.drive import drive
 from ...infra.scripting.effects import Script
 from ...model.keys import bucket_prefix, parts_table
@@ -18,6 +19,7 @@ from .table_dataset import TableDataset
 from .whole_table import TableScan
 
 
+@pickled_by_former_path
 class LiveData(NamedTuple):
     """The contents of a table's dataset: plain data that can be sent to any reader."""
 
@@ -26,6 +28,7 @@ class LiveData(NamedTuple):
     shape: DatasetColumns
 
 
+@pickled_by_former_path
 class WholeTable(NamedTuple):
     """What a reader in another process needs to know to read all of a table."""
 

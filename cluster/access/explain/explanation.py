@@ -10,6 +10,7 @@ from typing import Any
 
 from ...base.support.formatting import count, duration, instant, size, text_fields
 from ...base.support.public_names import public
+from ...former_paths import pickled_by_former_path
 
 # Where an item is stored.
 STORAGE = "storage"
@@ -36,6 +37,7 @@ DAMAGED = "damaged"
 MISSING = "missing"
 
 
+@pickled_by_former_path
 @dataclass(frozen=True, slots=True)
 class ReplicaView:
     """A replica of the timeline's storage group, in the order in which it is asked.
@@ -53,6 +55,7 @@ class ReplicaView:
     reason: str
 
 
+@pickled_by_former_path
 @dataclass(frozen=True, slots=True)
 class CopyView:
     """One copy of a block. `disk`: ordinal, None if unknown.
@@ -67,6 +70,7 @@ class CopyView:
     url: str = ""
 
 
+@pickled_by_former_path
 @dataclass(frozen=True, slots=True)
 class BlockView:
     """A block of a cold file. `rows`: of all owners in it."""
@@ -79,6 +83,7 @@ class BlockView:
     copies: list[CopyView]
 
 
+@pickled_by_former_path
 @dataclass(frozen=True, slots=True)
 class LinkView:
     """A cold link that names the owner. `rows`, `raw_bytes`: of all owners. `live`: not expired as a whole.
@@ -97,6 +102,7 @@ class LinkView:
     blocks: list[BlockView]
 
 
+@pickled_by_former_path
 @dataclass(frozen=True, slots=True)
 class WindowView:
     """Rows of the owner in the storage tier within one window; see `messages.WindowFacts`."""
@@ -113,6 +119,7 @@ class WindowView:
     last_written_us: int
 
 
+@pickled_by_former_path
 @dataclass(frozen=True, slots=True)
 class RowView:
     """One version of an item. `place`: `storage`, or the file and offset of its block. `fate`: what became of it."""
@@ -125,6 +132,7 @@ class RowView:
     fate: str
 
 
+@pickled_by_former_path
 @dataclass(frozen=True, slots=True)
 class ItemView:
     """One item at the requested instant.
@@ -151,6 +159,7 @@ class ItemView:
     blocks: list[BlockView]
 
 
+@pickled_by_former_path
 @dataclass(frozen=True, slots=True)
 class SinkOutlook:
     """When the sink runs next, according to the Router. `schedule`: in words, "" if unknown.
@@ -169,6 +178,7 @@ class SinkOutlook:
     reason: str = "the Router was not asked"
 
 
+@pickled_by_former_path
 @dataclass(frozen=True, slots=True)
 class SpanView:
     """A deleted span: items of a version up to `version`, from the timestamp `first` to `last`; None: without end."""
@@ -178,6 +188,7 @@ class SpanView:
     version: int
 
 
+@pickled_by_former_path
 @dataclass(frozen=True, slots=True)
 class ErasureView:
     """Deleted, replaced and expired values of a timeline that are still to be erased.
@@ -219,6 +230,7 @@ class ErasureView:
         return [*lines, remedy] if places else lines
 
 
+@pickled_by_former_path
 @dataclass(frozen=True, slots=True)
 class LargeValuesView:
     """Where the parts of a timeline's large values are: `storage_bytes` in one replica, and in cold `blocks`."""

@@ -12,5 +12,3 @@ Calls that need more than one request have a file each: `feeds.py`, `item_condit
 
 What the sink or backups need too belongs below, in `access/requests/`, `access/catalog/`, `access/consumers/` or `access/large/`.
 """
-
-from ... import former_paths  # noqa: F401  (registers modules)

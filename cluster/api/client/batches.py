@@ -10,6 +10,7 @@ from ...access.requests.table_unit import TableUnit
 from ...access.requests.write_requests import WriteRequest
 from ...base.support.public_names import public
 from ...errors import InvalidRequest, Rejected, TooLarge
+from ...former_paths import pickled_by_former_path
 from ...model.keys import MAX_BATCH_ITEMS, MAX_CALL_BYTES, NO_ID, Identifier, check_value
 from ...model.messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ...model.timelines.deleted_spans import MAX_BATCH_SPANS, span_key
@@ -20,6 +21,7 @@ from .bounds import Bound, Place, lacks_id, lies_outside, span_to_delete
 from .types import Appended
 
 
+@pickled_by_former_path
 class Operation(NamedTuple):
     """One call of a `Batch`, with its arguments as they were given."""
 

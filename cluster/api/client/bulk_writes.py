@@ -26,6 +26,7 @@ from ...access.requests.keyed_writes import IdempotencyKey, OnceKey, after_doubt
 from ...access.requests.table_unit import TableUnit
 from ...base.support.backoff import Backoff
 from ...errors import InvalidRequest, OutcomeUnknown, Rejected, TimeTierError, Unavailable, WriteManyError
+from ...former_paths import pickled_by_former_path
 from .held_rows import WholeRefusal, held
 from .idempotency.owner_turns import OwnerTurns
 from .owner_sort import NoTemporarySpace, OwnerSort, Row
@@ -53,6 +54,7 @@ def is_refused_by_proxy(error: TimeTierError) -> bool:
     return "by_proxy" in error.fields
 
 
+@pickled_by_former_path
 class BulkWrite:
     """One call of `write` to an `AsyncTable`, whose file imports this one.
 

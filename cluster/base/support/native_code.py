@@ -19,7 +19,7 @@ VARIABLE = "TIMETIER_NATIVE"
 
 logger = logging.getLogger(__name__)
 
-_PACKAGE, _ROOT = __name__.rsplit(".", 3)[0], Path(__file__).parents[3]
+_PACKAGE, _ROOT = __name__.rpartition(".cluster.")[0], Path(__file__).parents[3]
 _SOURCES = {f"{_PACKAGE}.{name.replace('/', '.')}": _ROOT / f"{name}.py" for name in COMPILED}
 
 

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any, Protocol
 
 from ...errors import TimeTierError
+from ...former_paths import pickled_by_former_path
 from ...model.messages import Message, Pong, decode, encode, failure
 from ...model.placement.address import Address
 
@@ -26,6 +27,7 @@ Begin = Callable[[Message, Reply], bool]
 For any other message it does nothing and returns False, and the `Handler` takes it. Raises errors of the message."""
 
 
+@pickled_by_former_path
 class CallError(TimeTierError):
     """A call without a response. `sent`: False if the peer surely never received the frame."""
 

@@ -37,6 +37,7 @@ from ...base.support.own_folder import FolderLock, FolderLost, OwnFolder, is_loc
 from ...base.support.system_calls import read_from_disk
 from ...base.support.system_entries import SYSTEM_ENTRIES
 from ...errors import TimeTierError
+from ...former_paths import pickled_by_former_path
 from ...model.gates import GatedFormat
 from ...model.lives import PAST_LIVES
 from ...version import OLDEST_CLUSTER_VERSION
@@ -64,6 +65,7 @@ _FIELDS: dict[str, type] = {
 }
 
 
+@pickled_by_former_path
 class Refused(TimeTierError):
     """A data folder must not be used as it is; the message says why and how to fix it."""
 

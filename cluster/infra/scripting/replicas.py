@@ -26,6 +26,7 @@ from ...base.node_names import NodeName, group_of
 from ...base.support.backoff import pause_before_s
 from ...base.support.majority import is_majority, majority_of
 from ...errors import InvalidRequest, ProtocolError, Unavailable
+from ...former_paths import pickled_by_former_path
 from ...model.incarnations import R, current
 from ...model.messages import OK, Failure, Message, Settle, Settled, pack_i64, unpack_i64
 from .effects import Call, CallFailed, Script, Sleep, reason_of, side_by_side
@@ -39,6 +40,7 @@ Ask = Callable[[View, str], Script[T]]
 """Returns the script that asks one node."""
 
 
+@pickled_by_former_path
 class NotServed(Unavailable):
     """A replica does not serve a bucket: that may be on its way to another group."""
 

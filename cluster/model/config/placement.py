@@ -20,6 +20,7 @@ import msgspec
 
 from ...base.node_names import NodeName, group_of, tier_of
 from ...errors import ConfigError
+from ...former_paths import pickled_by_former_path
 
 if TYPE_CHECKING:
     from .model import ZonesConfig
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 CACHE = "cache"
 
 
+@pickled_by_former_path
 class NodePlace(msgspec.Struct, frozen=True):
     """A zone and a machine in it. `host`: value of the label `zones.host_label`; "" = any machine of the zone."""
 

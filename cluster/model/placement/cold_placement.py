@@ -2,9 +2,6 @@
 
 A cluster at rest has one placement. While its blocks move to another store it has two, whose groups have different
 numbers: links name the group, and so the store.
-
-This file can't move into `placement/`: during an upgrade, two releases pass `ObjectPrefix` to each other by `pickle`,
-which names its module.
 """
 
 from __future__ import annotations
@@ -15,6 +12,8 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
+from ...former_paths import pickled_by_former_path
+
 _MAX_CHARS = 512  # keys of objects have up to 1,024 bytes
 _URL = re.compile(r"(s3|gs|az)://[A-Za-z0-9][\w.-]*(/(?!\.\.?(/|$))[\w.=+-]+)*", re.ASCII)
 _ENDPOINT = re.compile(r"https?://([\w.-]+|\[[0-9A-Fa-f:.]+\])(:\d{1,5})?(/[\w.-]+)*", re.ASCII)
@@ -22,6 +21,7 @@ _REGION = re.compile(r"[A-Za-z0-9][\w-]{0,63}", re.ASCII)
 _NO_CREDENTIALS = "without credentials, which the nodes take from their environment"
 
 
+@pickled_by_former_path
 class ObjectPrefix(msgspec.Struct, frozen=True):
     """A prefix in an object store. It never contains credentials, so it may be shown.
 

@@ -7,6 +7,7 @@ import msgspec
 from ...base.node_names import node_name
 from ...base.support.calendar_years import YEAR_S, years_before
 from ...errors import InvalidRequest
+from ...former_paths import pickled_by_former_path
 from ...version import FIRST_CLUSTER_VERSION
 from ..keys import MAX_TIMESTAMP, MIN_TIMESTAMP, digest_seed, is_internal, is_parts_table, main_table
 from .address import Address
@@ -33,6 +34,7 @@ class Restoring(msgspec.Struct, frozen=True):
     phase: str
 
 
+@pickled_by_former_path
 class TablePolicy(msgspec.Struct, frozen=True):
     """The policy of one table. Durations are in timestamp units, of which `per_second` make a second.
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ...base.support.formatting import one_line
+from ...former_paths import pickled_by_former_path
 
 FOLDER = "logs"
 FILES = 5  # of one node: NAME.log, and NAME.log.1 to NAME.log.4, which are ever older
@@ -33,6 +34,7 @@ _SETTING = re.compile(r"(?i)([?&][\w-]{0,40}(?:token|secret|password|key|sig)[\w
 _HIDDEN = "***"
 
 
+@pickled_by_former_path
 class Event(NamedTuple):
     """One line of a log. `time_us`: since 1970, by the clock of its machine. `level`: one of `LEVELS`."""
 

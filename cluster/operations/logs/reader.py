@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 from ...base.support.durable_file import entries_of
+from ...former_paths import pickled_by_former_path
 from .lines import FILE_NAME, FOLDER, LEVELS, Event, files_of, parse
 
 _CHUNK_BYTES = 64 << 10
@@ -23,6 +24,7 @@ _CLOCKS_DIFFER_US = 60_000_000
 _by_time = attrgetter("time_us")
 
 
+@pickled_by_former_path
 class Query(NamedTuple):
     """Which events to read: the last `last` (None: all) from `since_us` on, of `level` or above.
 
@@ -39,6 +41,7 @@ class Query(NamedTuple):
         return not self.nodes or any(f"{node}-".startswith(f"{wanted}-") for wanted in self.nodes)
 
 
+@pickled_by_former_path
 class Found(NamedTuple):
     """What was read on one machine. `nodes`: all that have a log. `files`: new events of each, and where they end."""
 
@@ -46,6 +49,7 @@ class Found(NamedTuple):
     files: dict[bytes, tuple[int, list[Event]]]
 
 
+@pickled_by_former_path
 def read_folder(data_dir: Path, query: Query, places: Mapping[bytes, int]) -> Found:
     """Read the logs of a data folder. `places`: how far each file was read before. Raises OSError."""
     folder = data_dir / FOLDER

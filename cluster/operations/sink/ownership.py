@@ -26,6 +26,7 @@ from ...access.requests.reads_and_writes import WriteRequest, read_items, write
 from ...base.support.backoff import pause_before_s
 from ...base.support.majority import is_majority
 from ...errors import ProtocolError, Rejected, TimeTierError, Unavailable
+from ...former_paths import pickled_by_former_path
 from ...infra.scripting.effects import Script, Sleep
 from ...infra.scripting.replicas import Patience, Query, ask_any
 from ...infra.scripting.view import View
@@ -41,6 +42,7 @@ _KEY = item_key(0, b"claims")
 _FOLDERS = "folders"  # in the place of a URL: the claim of `folders_token`
 
 
+@pickled_by_former_path
 class NotOwner(Rejected):
     """This cluster surely does not own the prefix. The message has `url`, `why`, and what to do."""
 

@@ -29,7 +29,8 @@ def kinds(base: type[TimeTierError] = TimeTierError) -> Iterator[type[TimeTierEr
 
 
 def test_every_error_of_a_ray_task_keeps_its_class_and_fields(ray_session: None) -> None:
-    for module in ("carriers.base", "identity", "storage.rocksdb.engine"):  # these define errors outside errors.py
+    # These define errors outside errors.py.
+    for module in ("infra.carriers.base", "infra.folders.folder_identity", "nodes.storage.rocksdb.engine"):
         importlib.import_module(f"timetier.cluster.{module}")
 
     @ray.remote(num_cpus=0, max_retries=0)

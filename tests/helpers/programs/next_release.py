@@ -30,7 +30,7 @@ _IMPORTS = "from __future__ import annotations\n"
 def write(folder: Path, *, has_gates: bool = True, with_tests: bool = False) -> Path:
     """Write the package `folder/timetier`, and return its path. Without `has_gates`, it uses what is new at once."""
     package = folder / "timetier"
-    for name in ("actors", "cluster", "configs", "integrations", "jobs", *["tests"] * with_tests):
+    for name in ("actors", "cluster", "configs", "integrations", "jobs", *["benchmarks", "tests"] * with_tests):
         shutil.copytree(ROOT / name, package / name, ignore=shutil.ignore_patterns("__pycache__"))
     shutil.copy(ROOT / "__init__.py", package)
     for file, edits in _edits(CLUSTER_VERSION if has_gates else version.CLUSTER_VERSION).items():
@@ -51,13 +51,13 @@ def _edits(since: int) -> dict[str, dict[str, str]]:
             f'"{version.__version__}"': f'"{RELEASE}"',
             f"\nCLUSTER_VERSION = {version.CLUSTER_VERSION}": f"\nCLUSTER_VERSION = {CLUSTER_VERSION}",
         },
-        "messages/clients.py": {
+        "model/messages/clients.py": {
             _IMPORTS: f"<old>from typing import Annotated\nfrom ..gates import Gate\nDEFLATED_VALUES = Gate({since})\n",
             "\n\nclass Written(": "    is_deflated: Annotated[bool, DEFLATED_VALUES] = False\n<old>",
         },
-        "transport/reads_and_writes.py": {
+        "access/requests/reads_and_writes.py": {
             _IMPORTS: "<old>import zlib\n",
-            "from ..messages import (": "<old>DEFLATED_VALUES,",
+            "from ...model.messages import (": "<old>DEFLATED_VALUES,",
             "        keep_last, by_item, guards, popped, aliases, units = options_in(self.requests, indices)\n": """\
         write = self._plain_message(indices, timeout_ms)
         if DEFLATED_VALUES.is_open(self.view.routing.topology.cluster_version):
@@ -67,7 +67,7 @@ def _edits(since: int) -> dict[str, dict[str, str]]:
     def _plain_message(self, indices: list[int], timeout_ms: int) -> Write:
 <old>""",
         },
-        "storage/handlers/writes.py": {
+        "nodes/storage/handlers/writes.py": {
             _IMPORTS: "<old>import zlib\n",
             "    def write(self, message: Write, reply: Reply, *, has_waited: bool = False) -> bool:\n": """<old>\
         if message.is_deflated:
@@ -75,13 +75,15 @@ def _edits(since: int) -> dict[str, dict[str, str]]:
             self._node.counters.add("deflated_writes")
 """,
         },
-        "storage/status_report.py": {'"takes_writes":': '"motto": self.node.config.motto, <old>'},
-        "config/hot_tiers.py": {
+        "nodes/storage/status_report.py": {'"takes_writes":': '"motto": self.node.config.motto, <old>'},
+        "model/config/hot_tiers.py": {
             _IMPORTS: "<old>from ..gates import Gate\nfrom .fields import gated_key\n",
             "    disk_reserve_mb:": f'    motto: str = gated_key(Gate({since}), default="", description="")\n<old>',
         },
-        "identity/folder_identity.py": {f"GatedFormat({formats})": f"GatedFormat({formats | {since: FOLDER_FORMAT}})"},
-        "storage/data_folder.py": {
+        "infra/folders/folder_identity.py": {
+            f"GatedFormat({formats})": f"GatedFormat({formats | {since: FOLDER_FORMAT}})"
+        },
+        "nodes/storage/data_folder.py": {
             "(IDENTITY_KEY, self._row()": f'<old> + (b"!" if identity.format >= {FOLDER_FORMAT} else b"")',
             "        found = engine.get(IDENTITY_KEY)\n": '<old>        found = found and found.removesuffix(b"!")\n',
         },

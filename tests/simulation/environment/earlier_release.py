@@ -16,6 +16,7 @@ from typing import Any
 from unittest import mock
 
 import msgspec
+from timetier.benchmarks.harness.layouts import name_in
 from timetier.cluster import errors
 from timetier.cluster.api.client.batches import Batch
 from timetier.cluster.infra.carriers.base import Then, begin_task
@@ -29,14 +30,17 @@ source = Path(__file__).parents[3]
 """The folder of the earlier package. Set it before the first run; by default this release takes both parts."""
 
 _NAME = "timetier.earlier"  # below the package, so that its log lines reach the trace
-_PROGRAMS = ("storage.service", "cache.service", "cold.service", "cold.object_service", "client.store")
+_PROGRAMS = (
+    *("nodes.storage.service", "nodes.cache.service", "nodes.cold.service", "nodes.cold.object_service"),
+    "api.client.store",
+)
 
 
 def module(name: str) -> Any:
-    """Return a module of the earlier release, by its name below `cluster`."""
+    """Return a module of the earlier release, by the name that it has in this one, below `cluster`."""
     if _NAME not in sys.modules:
         _load()
-    return import_module(f"{_NAME}.cluster.{name}")
+    return import_module(f"{_NAME}.cluster.{name_in(source, name)}")
 
 
 def _load() -> None:
@@ -47,10 +51,12 @@ def _load() -> None:
     with mock.patch.dict(os.environ, TIMETIER_NATIVE="0"):  # a compiled module knows only its own name
         for name in _PROGRAMS:
             module(name)
+    present = [name.removeprefix("timetier.cluster.") for name in sys.modules if name.startswith("timetier.cluster.")]
+    twins = {f"{_NAME}.cluster.{name_in(source, name)}": sys.modules[f"timetier.cluster.{name}"] for name in present}
     for loaded in [one for name, one in sys.modules.items() if name.startswith(f"{_NAME}.")]:
         for name, kind in list(vars(loaded).items()):
             if isinstance(kind, type) and (issubclass(kind, Exception) or _is_batch(kind)):
-                twin = sys.modules.get(kind.__module__.replace(_NAME, "timetier"))
+                twin = twins.get(kind.__module__) or sys.modules.get(kind.__module__.replace(_NAME, "timetier"))
                 setattr(loaded, name, Batch if _is_batch(kind) else getattr(twin, kind.__name__, kind))
 
 
@@ -63,8 +69,8 @@ class EarlierRelease:
 
     def __init__(self, on_loss: Callable[[str], None]) -> None:
         self.cluster_version: int = module("version").CLUSTER_VERSION
-        self.folder_format: int = module("identity.folder_identity").FORMATS.newest
-        self._codec = module("messages")
+        self.folder_format: int = module("infra.folders.folder_identity").FORMATS.newest
+        self._codec = module("model.messages")
         self._on_loss = on_loss
 
     def program(self, kind: type) -> Any:
@@ -92,7 +98,8 @@ class EarlierRelease:
         if isinstance(value, SimCarrier):
             return _Carrier(self, value)
         if isinstance(value, Topology):
-            return msgspec.msgpack.decode(msgspec.msgpack.encode(value), type=module("placement.topology").Topology)
+            kind = module("model.placement.topology").Topology
+            return msgspec.msgpack.decode(msgspec.msgpack.encode(value), type=kind)
         if not isinstance(value, Message):
             return value
         frame = messages.encode(value)

@@ -32,11 +32,14 @@ SCANNERS = "client-100", "client-101"  # in an upgrade the first keeps the earli
 SCANS, LISTS, ACROSS_FINISH = "table scans", "lists of owners", "scans across the finish of an upgrade"
 
 
+def _module(name: str) -> Any:
+    return import_module(f"timetier.cluster.{name}")
+
+
 def tighten_scans(patches: pytest.MonkeyPatch, *, has_earlier: bool) -> None:
     """Have a scan take many steps, and give up soon on a frame that is lost."""
-    releases: list[Callable[[str], Any]] = [lambda name: import_module(f"timetier.cluster.{name}")]
-    for module in releases + [earlier_release.module] * has_earlier:
-        scans, listing = module("datasets.whole_table"), module("catalog.timeline_listing")
+    for module in [_module] + [earlier_release.module] * has_earlier:
+        scans, listing = module("access.datasets.whole_table"), module("access.catalog.timeline_listing")
         for name, value in (("LISTED", 3), ("ASKED", 2), ("STEP_BYTES", 400)):
             patches.setattr(scans, name, value)
         patches.setattr(scans, "_PATIENCE", scans._PATIENCE._replace(timeout_s=0.1))
@@ -67,8 +70,7 @@ class _Scanner:
                 self._world.trace.note(self._name, f"gives up: {error}")
 
     async def _scan(self, store: Any, random: Random) -> None:
-        def module(name: str) -> Any:
-            return import_module(type(store.view).__module__.replace("scripting.view", name))
+        module = _module if isinstance(store, AsyncStore) else earlier_release.module
 
         def listing(*arguments: Any, **options: Any) -> Any:
             page = yield from access.list_timelines(*arguments, **options)
@@ -76,13 +78,13 @@ class _Scanner:
             return page
 
         def read(run: Run) -> list[dict[str, Any]]:
-            shape = module("datasets.dataset").DatasetColumns(access.policy, text=False, times=False)
+            shape = module("access.datasets.dataset").DatasetColumns(access.policy, text=False, times=False)
             scan = scans.TableScan(access._replace(list_timelines=listing), run, shape)
             scan.source = scans.BlockSource(store.view, store.carrier, run, TABLE.encode(), host="no node's")
             return [row for batch in scan.stored(scans.Selection(None, *times)) for row in batch.to_pylist()]
 
-        world, scans = self._world, module("datasets.whole_table")
-        access, middle = module("client.table").access_to(store.table(TABLE)), BASE_US - random.randrange(3_000_000)
+        world, scans = self._world, module("access.datasets.whole_table")
+        access, middle = module("api.client.table").access_to(store.table(TABLE)), BASE_US - random.randrange(3_000_000)
         times = random.choice([(MIN_TIMESTAMP, MAX_TIMESTAMP)] * 3 + [(MIN_TIMESTAMP, middle), (middle, MAX_TIMESTAMP)])
         began, cluster_version = self._checks.now(), store.view.routing.topology.cluster_version
         found = await _in_lockstep(read, random.choice([0.0, 0.0, 0.02]))

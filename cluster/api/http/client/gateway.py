@@ -37,6 +37,7 @@ from ....errors import (
     Unavailable,
     WriteManyError,
 )
+from ....former_paths import pickled_by_former_path
 from ....model.config.defaults import CLIENT_TIMEOUT_S
 from ..schema.errors import Problem, RateLimited, error_of
 from ..schema.idempotency_header import (
@@ -73,6 +74,7 @@ class RawItem(NamedTuple):
     written_us: int
 
 
+@pickled_by_former_path
 class IncompleteItem(Unavailable):
     """A raw value was truncated, or its headers are missing. The request is not retried.
 

@@ -26,17 +26,15 @@ from timetier.cluster.nodes.replica.state.settings import ReplicaSettings
 from timetier.cluster.nodes.replica.state.timeline import Timeline
 
 TESTS = Path(__file__).parent
-ROOT = TESTS.parents[2]
-CODE = ROOT / "cluster" / "replica"
+ROOT = TESTS.parents[3]
+CODE = ROOT / "cluster" / "nodes" / "replica"
 PAGE = ROOT / "docs" / "internals" / "safety-rules.md"
 NAME = re.compile(r"`([\w/]+\.py):([\w.]+)`")
 
 
 def path_of(file: str, within: Path) -> Path:
-    """Return a file of the replica by its name alone, and any other by its path below `cluster/`."""
-    if "/" in file:
-        return within.parent / file
-    (path,) = within.rglob(file)
+    """Return a file of the replica by its name alone, and any other by the end of its path."""
+    (path,) = (within.parents[1] if "/" in file else within).rglob(file)
     return path
 
 

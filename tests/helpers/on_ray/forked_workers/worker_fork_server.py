@@ -18,8 +18,10 @@ _PIDFD_OPEN = 434  # conda-forge's Python lacks `os.pidfd_open`
 _LIBRARIES = ("pyarrow.json", "pydantic.v1", "ray.job_submission", "ray.util.metrics", "starlette.datastructures")
 # Not `timetier.actors`, whose modules keep facts of their process.
 _OF_CLUSTER = (
-    *("cache.service", "cold.object_service", "cold.service", "storage.service"),
-    *("carriers.direct", "client.sync_store", "config.model", "http.gateway.server", "sink.script"),
+    *("nodes.cache.service", "nodes.cold.object_service", "nodes.cold.service", "nodes.storage.service"),
+    *("infra.carriers.direct", "api.client.sync_store", "model.config.model", "api.http.gateway.server"),
+    "operations.sink.script",
+    *("cache.service", "cold.service", "storage.service", "client.sync_store"),  # in earlier releases
 )
 
 
@@ -71,7 +73,7 @@ def _preload() -> None:
     importlib.import_module("ray")
     if sys.argv[0].endswith("default_worker.py"):  # the other script only chooses the Python that runs this one
         for name in (*_LIBRARIES, *(f"timetier.cluster.{module}" for module in _OF_CLUSTER)):
-            with contextlib.suppress(ModuleNotFoundError):  # in an earlier release
+            with contextlib.suppress(ModuleNotFoundError):  # in another release
                 importlib.import_module(name)
     gc.freeze()
     gc.enable()
