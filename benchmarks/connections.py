@@ -18,8 +18,8 @@ import click
 from timetier.cluster.base.support.event_loop import new_event_loop
 from timetier.cluster.base.support.garbage_collector import collect_rarely
 from timetier.cluster.base.support.open_files import allowed_connections
-from timetier.cluster.infra.carriers.base import CallError
-from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer, NodeTls, host_id
+from timetier.cluster.infra.transports.base import CallError
+from timetier.cluster.infra.transports.direct import DirectServer, DirectTransport, NodeTls, host_id
 from timetier.cluster.model.config.defaults import NETWORK_MAX_CONNECTIONS
 from timetier.cluster.model.messages import BlockBytes, Message, Ping
 from timetier.cluster.model.placement.address import Address
@@ -54,27 +54,27 @@ def _serve(way: str, folder: Path, parent: Connection) -> None:
         runner.run(serve())
 
 
-async def _call_from_each(carriers: list[DirectCarrier], message: Message, at_once: int) -> None:
-    left = iter(carriers)
+async def _call_from_each(transports: list[DirectTransport], message: Message, at_once: int) -> None:
+    left = iter(transports)
 
     async def work() -> None:
-        for carrier in left:
-            await carrier.call(_NODE, message, _TIMEOUT_S)
+        for transport in left:
+            await transport.call(_NODE, message, _TIMEOUT_S)
 
     await asyncio.gather(*[work() for _ in range(at_once)])
 
 
 async def _load(address: Address, pid: int, tls: NodeTls | None, clients: int, kilobytes: int) -> Report:
-    carriers = [
-        DirectCarrier(_SECRET, host_id=host_id(), tls=tls, connect_timeout_s=_TIMEOUT_S) for _ in range(clients)
+    transports = [
+        DirectTransport(_SECRET, host_id=host_id(), tls=tls, connect_timeout_s=_TIMEOUT_S) for _ in range(clients)
     ]
-    for carrier in carriers:
-        carrier.update({_NODE: address})
+    for transport in transports:
+        transport.update({_NODE: address})
     try:
         empty, began = memory_bytes(pid), time.monotonic()
-        await _call_from_each(carriers, Ping(), _CONNECTING)
+        await _call_from_each(transports, Ping(), _CONNECTING)
         found = {"connect_s": time.monotonic() - began, "small_kb": (memory_bytes(pid) - empty) / clients / 1_024}
-        await _call_from_each(carriers, BlockBytes(bytes(kilobytes << 10)), _CALLING)
+        await _call_from_each(transports, BlockBytes(bytes(kilobytes << 10)), _CALLING)
         busy_s = cpu_seconds([pid])
         await asyncio.sleep(_IDLE_S)
         found["idle_cpu"] = 100 * (cpu_seconds([pid]) - busy_s) / _IDLE_S
@@ -82,7 +82,7 @@ async def _load(address: Address, pid: int, tls: NodeTls | None, clients: int, k
     except CallError as error:
         raise StartError(str(error)) from None
     finally:
-        await asyncio.gather(*[carrier.close() for carrier in carriers])
+        await asyncio.gather(*[transport.close() for transport in transports])
 
 
 def _measure(clients: int, kilobytes: int) -> Report:

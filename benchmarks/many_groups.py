@@ -25,9 +25,9 @@ from timetier.cluster.access.consumers.membership import Assignment, Membership
 from timetier.cluster.api.client.store import AsyncStore
 from timetier.cluster.base.node_names import TIERS, NodeName, node_name
 from timetier.cluster.base.support.formatting import size
-from timetier.cluster.infra.carriers.direct import DirectCarrier, host_id
 from timetier.cluster.infra.folders.folder_identity import TOKEN_BITS
 from timetier.cluster.infra.scripting.view import View
+from timetier.cluster.infra.transports.direct import DirectTransport, host_id
 from timetier.cluster.model.config.model import BUCKETS_PER_GROUP, Config, ZonesConfig
 from timetier.cluster.model.config.placement import NodePlace, place_nodes
 from timetier.cluster.model.messages import OwnersList, TableChanges
@@ -89,15 +89,15 @@ async def _client(topology: Topology) -> Report:
     encoded = msgspec.msgpack.encode(topology)
     Routing(topology)  # builds the static map, which all clients of a process share
     tracemalloc.start()
-    carrier = DirectCarrier(bytes.fromhex(SECRET), host_id=host_id())
-    store = AsyncStore(carrier, decode_topology(encoded), FixedTopology())
+    transport = DirectTransport(bytes.fromhex(SECRET), host_id=host_id())
+    store = AsyncStore(transport, decode_topology(encoded), FixedTopology())
     held, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
 
     def take() -> None:
         later = decode_topology(encoded)
         store.view.update(later)
-        carrier.update(later.addresses)
+        transport.update(later.addresses)
 
     async with store:
         return {"client_bytes": held, "take_ms": _cpu_ms(take)}
@@ -108,14 +108,14 @@ async def _status_bytes(folder: Path) -> int:
     config, total = _config(1, folder), 0
     topology = topology_in(folder, config)
     for tier in TIERS:
-        carrier = DirectCarrier(bytes.fromhex(SECRET), host_id=host_id())
-        service = make_service(node_name(tier, 0, 0), folder, config, topology, carrier)
+        transport = DirectTransport(bytes.fromhex(SECRET), host_id=host_id())
+        service = make_service(node_name(tier, 0, 0), folder, config, topology, transport)
         await service.start()
         try:
             total += 3 * len(json.dumps({**service.status(), "counters": service.counters.read()}))
         finally:
             await service.stop()
-            await carrier.close()
+            await transport.close()
     return total
 
 

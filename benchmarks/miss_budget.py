@@ -25,7 +25,7 @@ from typing import Any
 from timetier.cluster.api.client.table import AsyncTable
 from timetier.cluster.base.support.event_loop import new_event_loop
 from timetier.cluster.base.support.garbage_collector import collect_rarely
-from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer, host_id
+from timetier.cluster.infra.transports.direct import DirectServer, DirectTransport, host_id
 from timetier.cluster.model.config.model import Config
 from timetier.cluster.model.messages import encode
 from timetier.cluster.nodes.storage.rocksdb.engine import RocksEngine
@@ -63,10 +63,10 @@ async def nodes_in(folder: Path, config: Config) -> AsyncIterator[dict[str, Any]
         for name in topology.node_names():
             if name.startswith("cold"):
                 continue
-            carrier = DirectCarrier(secret, host_id=host_id())
-            carrier.update(topology.addresses)
-            stack.push_async_callback(carrier.close)
-            service = services[name] = make_service(name, folder, config, topology, carrier)
+            transport = DirectTransport(secret, host_id=host_id())
+            transport.update(topology.addresses)
+            stack.push_async_callback(transport.close)
+            service = services[name] = make_service(name, folder, config, topology, transport)
             await service.start()
             stack.push_async_callback(service.stop)
             if isinstance(service, StorageService):

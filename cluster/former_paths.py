@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 _MOVED = {  # only what pickles name; an entry stands before that of its folder
     "admin": "access.explain",
-    "carriers": "infra.carriers",
+    "carriers": "infra.transports",
     "client.catalog": "access.catalog",
     "client.keyed_writes": "access.requests.keyed_writes",
     "client": "api.client",

@@ -16,8 +16,8 @@ from ..actors.client.connection import connect_async
 from ..cluster.api.connection.cluster_store import ClusterStore
 from ..cluster.base.status.backups import EMPTY
 from ..cluster.errors import Corrupt, InvalidRequest, Rejected, TimeTierError, Unavailable
-from ..cluster.infra.carriers.reserved_places import use_reserved_places
 from ..cluster.infra.scripting.drive import drive
+from ..cluster.infra.transports.reserved_places import use_reserved_places
 from ..cluster.operations.backup.archive.destinations import (
     LastBackup,
     describe_loss,
@@ -84,22 +84,22 @@ async def run_backup(
         if run and await _is_new(store, target):
             reports.skip(EMPTY)
             return None
-        await require_folder(store.view, store.carrier, target)
+        await require_folder(store.view, store.transport, target)
         loss = "" if start_anew else await _check_folder(store, target, takes_over=take_over)
         warnings = [loss] if loss else []
         try:
-            await claim_folder(store.view, store.carrier, target, take_over=take_over)
+            await claim_folder(store.view, store.transport, target, take_over=take_over)
         except (Rejected, Unavailable) as error:
             if run or take_over:
                 raise
             keep = None
             warnings.append(f"nothing is pruned: {error.message}")
         else:  # first, for an erasure while this backup is taken
-            await drive(note_folder(store.view, target), store.carrier)
-            await RecordFolder.of(lambda: target).update(store.view, store.carrier, anew=take_over)
+            await drive(note_folder(store.view, target), store.transport)
+            await RecordFolder.of(lambda: target).update(store.view, store.transport, anew=take_over)
 
         report_progress = reports.following(progress)
-        folders = tuple(await drive(known_folders(store.view), store.carrier))
+        folders = tuple(await drive(known_folders(store.view), store.transport))
         settings = BackupSettings(copy_cold, (mb_per_s or 0) * _MB, check_kept=config.check_kept, folders=folders)
         notes: list[str] = []
 
@@ -110,9 +110,9 @@ async def run_backup(
 
         runner = await store.runner(note_of_tasks)
         taking = take_backup(
-            store.view, store.carrier, target, name, settings=settings, progress=report_progress, runner=runner
+            store.view, store.transport, target, name, settings=settings, progress=report_progress, runner=runner
         )
-        report = await unless_held_up(taking, store.view, store.carrier)
+        report = await unless_held_up(taking, store.view, store.transport)
         report.warnings += warnings
         if run and config.verify:
             checked = await check_in_shares(runner, target, await asyncio.to_thread(read_manifest, target, name))
@@ -122,7 +122,7 @@ async def run_backup(
             try:
                 manifest = await asyncio.to_thread(read_manifest, target, name)
                 last = LastBackup(name, manifest.began_us)
-                await drive(record_backup(store.view, target, last, replaces=start_anew), store.carrier)
+                await drive(record_backup(store.view, target, last, replaces=start_anew), store.transport)
             except TimeTierError as error:
                 keep = None  # pruning would remove the backup that the cluster still expects there
                 report.warnings.append(f"the cluster has not recorded it, and nothing is pruned: {error.message}")
@@ -158,12 +158,12 @@ async def back_up_survivors(
         settings = BackupSettings(bytes_per_s=(mb_per_s or 0) * _MB, from_survivors=True)
         earlier = await asyncio.to_thread(complete_backups, target, leave_out_damaged=True)
         try:
-            await require_folder(store.view, store.carrier, target)
+            await require_folder(store.view, store.transport, target)
         except Unavailable:  # what the cluster is may be lost with the group
             await asyncio.to_thread(require_known, target, store.view.routing.topology.cluster_id)
         warnings = await _save_erasures(store, target)
         report = await take_backup(
-            store.view, store.carrier, target, name, settings=settings, progress=reports.following(progress)
+            store.view, store.transport, target, name, settings=settings, progress=reports.following(progress)
         )
         report.warnings += warnings
         if not earlier:  # the cluster's record of its folders may be in the group that is lost
@@ -187,10 +187,10 @@ async def _save_erasures(store: ClusterStore, target: Target) -> list[str]:
 
 async def _require_whole(store: ClusterStore) -> None:
     """Raise Unavailable if a timeline is lost, or a storage group is down: later steps would wait long for them."""
-    view, carrier = store.view, store.carrier
+    view, transport = store.view, store.transport
     groups = range(view.routing.topology.storage_groups)
     for outcome in await asyncio.gather(
-        require_no_loss(view, carrier), require_groups(view, carrier, groups), return_exceptions=True
+        require_no_loss(view, transport), require_groups(view, transport, groups), return_exceptions=True
     ):
         if outcome is not None:
             raise outcome
@@ -206,7 +206,7 @@ async def _check_folder(store: ClusterStore, target: Target, *, takes_over: bool
     with suppress(InvalidRequest):  # this machine may be unable to use that one
         is_configured = uri is not None and (await asyncio.to_thread(Target.of, uri)).place == target.place
     try:
-        last = await drive(last_backup_in(store.view, target), store.carrier)
+        last = await drive(last_backup_in(store.view, target), store.transport)
     except Unavailable as error:
         raise with_survivors_hint(error, topology) from None
     if last is None and is_configured and store.is_in_ray:
@@ -216,7 +216,7 @@ async def _check_folder(store: ClusterStore, target: Target, *, takes_over: bool
     if last is not None and takes_over:  # the other cluster may have pruned them
         last = LastBackup("", last.began_us)
     loss = "" if last is None else await asyncio.to_thread(describe_loss, target, topology.cluster_id, last)
-    if loss and await is_claimed_by_another(store.view, store.carrier, target):
+    if loss and await is_claimed_by_another(store.view, store.transport, target):
         return ""  # that copy of the cluster has pruned them
     if loss and is_configured:
         raise Rejected(loss)
@@ -235,7 +235,7 @@ async def _is_new(store: ClusterStore, target: Target) -> bool:
 
     Such a cluster may be about to be restored from this folder. Its empty backup must not become the latest there.
     """
-    if await drive(tables_in_use(store.view, SinkSettings(), any_will_do=True), store.carrier):
+    if await drive(tables_in_use(store.view, SinkSettings(), any_will_do=True), store.transport):
         return False
     backups = await asyncio.to_thread(complete_backups, target, leave_out_damaged=True)
     return all(manifest.cluster_id != store.view.routing.topology.cluster_id for manifest in backups)

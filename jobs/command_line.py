@@ -11,7 +11,7 @@ from types import FrameType
 import click
 
 from .. import __version__
-from ..cluster.infra.carriers.reserved_places import use_reserved_places
+from ..cluster.infra.transports.reserved_places import use_reserved_places
 from .commands.adopt import adopt
 from .commands.aggregate import aggregate
 from .commands.backup import backup, restore

@@ -98,7 +98,7 @@ class _Export:
 async def _read(order: ExportOrder, buckets: Sequence[int], site: Site) -> Tally:
     """A share: read some buckets, wherever they move meanwhile. The scan blocks, so it has a thread."""
     calls, view, tally = _CallsFromThread(), site.view, Tally()
-    access = TableAccess(order.table, order.policy, view, site.carrier, partial(list_timelines, view))
+    access = TableAccess(order.table, order.policy, view, site.transport, partial(list_timelines, view))
     scan = TableScan(access, calls.run, DatasetColumns(order.policy, text=False, times=False))
     selection = order.selection._replace(only=BucketSet.of(buckets, view.routing.topology.buckets))
     loop = asyncio.get_running_loop()

@@ -1,7 +1,7 @@
 """Run the sink once: the program of a Ray job (or of a task, where Ray has no job server).
 
-The run itself is in `cluster/operations/sink_job/sink_run.py`; this connects, and prints. The exit status is 0 only if there
-were no errors. Errors are in the report's `errors`; the next run does the remaining work.
+The run itself is in `cluster/operations/sink_job/sink_run.py`; this connects, and prints. The exit status is 0 only if
+there were no errors. Errors are in the report's `errors`; the next run does the remaining work.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from ..actors.runtime.ray_internals import own_submission_id
 from ..cluster.api.connection.cluster_store import ClusterStore
 from ..cluster.base.support.durations import parse_duration
 from ..cluster.errors import ConfigError, TimeTierError, Unavailable
-from ..cluster.infra.carriers.reserved_places import use_reserved_places
+from ..cluster.infra.transports.reserved_places import use_reserved_places
 from ..cluster.operations.logs.writer import start_log, stop_log
 from ..cluster.operations.sink.script import SinkReport
 from ..cluster.operations.sink_job.sink_run import sink_once

@@ -8,8 +8,8 @@ from contextlib import suppress
 from ..cluster.base.support.durable_file import private_opener
 from ..cluster.base.support.own_folder import OwnFolder
 from ..cluster.base.support.system_calls import uptime_s
-from ..cluster.infra.carriers.connection import host_id
 from ..cluster.infra.scripting.clocks import MAX_STEP_US
+from ..cluster.infra.transports.connection import host_id
 from ..cluster.nodes.storage.group_clock import Era
 
 _BOOT_FILE = "local-store.boot"

@@ -12,9 +12,9 @@ from ..cluster.base.node_names import tier_of
 from ..cluster.base.status.actors import SERVING, SERVING_STATES
 from ..cluster.base.support.counters import Counters
 from ..cluster.errors import TimeTierError, Unavailable
-from ..cluster.infra.carriers.base import Then
-from ..cluster.infra.carriers.direct import DirectCarrier, DirectServer, host_id
 from ..cluster.infra.folders.folder_identity import Identity, has_identity, open_identity
+from ..cluster.infra.transports.base import Then
+from ..cluster.infra.transports.direct import DirectServer, DirectTransport, host_id
 from ..cluster.model.messages import AskClock, AskSame, ClockReading, Message, Status, StatusRequest, failure
 from ..cluster.model.placement.address import Address
 from ..cluster.model.placement.topology import Topology
@@ -30,7 +30,7 @@ STORAGE, CACHE, COLD = NODES = ("storage-0-0", "cache-0-0", "cold-0-0")
 _POLL_S = 0.002
 
 
-class _NodeCarrier(DirectCarrier):
+class _NodeTransport(DirectTransport):
     """Hands the proofs of cached pages to the storage node on the same loop, without a socket.
 
     That node answers them from memory and at once, so they need no time-out.
@@ -68,9 +68,9 @@ class Nodes:
         state.nodes.register_all(addresses)
         topology = state.topology()
         secret = bytes.fromhex(topology.secret)
-        carrier = _NodeCarrier(secret, host_id=host_id(), is_reserved=True)
-        stack.push_async_callback(carrier.close)
-        carrier.update(addresses)
+        transport = _NodeTransport(secret, host_id=host_id(), is_reserved=True)
+        stack.push_async_callback(transport.close)
+        transport.update(addresses)
         identity, cold_identity = (self._open_folder(name, topology, stack) for name in (STORAGE, COLD))
         storage = StorageService(
             name=STORAGE,
@@ -79,7 +79,7 @@ class Nodes:
             folder=identity.folder,
             identity=identity,
             topology=topology,
-            carrier=carrier,
+            transport=transport,
             config=config.storage,
             counters=Counters(),
             erase_within_s=config.erase_within,
@@ -90,16 +90,16 @@ class Nodes:
         )
         options = cache_options(config)
         options["disk"] = None  # RocksDB is in this very process, on the same disk
-        cache = CacheService(CACHE, 0, topology, carrier, wall_us=clock.wall_us, **options)
+        cache = CacheService(CACHE, 0, topology, transport, wall_us=clock.wall_us, **options)
         cold_extras = {"counters": Counters(), "wall_s": clock.wall_s, **cold_options(config, cold_identity)}
-        cold = ColdService(COLD, 0, 0, cold_identity.folder, topology, carrier, **cold_extras)
+        cold = ColdService(COLD, 0, 0, cold_identity.folder, topology, transport, **cold_extras)
         self._services = {STORAGE: storage, COLD: cold, CACHE: cache}
         for name, service in self._services.items():
             await service.start()
             stack.push_async_callback(service.stop)
             await _listen(name, service, addresses[name], secret, config.network.max_connections, stack)
-        carrier.storage = storage
-        stack.callback(setattr, carrier, "storage", None)
+        transport.storage = storage
+        stack.callback(setattr, transport, "storage", None)
         for one in (identity, cold_identity):
             state.nodes.formatted(one.node)
             one.mark_formatted()

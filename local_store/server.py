@@ -24,10 +24,10 @@ from ..cluster.base.status.sink_runs import StartedRun
 from ..cluster.base.support.own_folder import OwnFolder
 from ..cluster.base.support.task_runner import TaskRunner
 from ..cluster.errors import InvalidRequest, TimeTierError
-from ..cluster.infra.carriers.base import Carrier
 from ..cluster.infra.folders.folder_identity import FolderLocked
 from ..cluster.infra.scripting.drive import drive
 from ..cluster.infra.scripting.view import View
+from ..cluster.infra.transports.base import Transport
 from ..cluster.model.config.model import Config
 from ..cluster.operations.router.erasure_keeper import ErasureKeeper
 from ..cluster.operations.router.expiry_guard import Confirm, find_sooner_expiry, refuse
@@ -194,10 +194,10 @@ class LocalServer:
     async def _apply_stricter_policies(self, state: RouterState, config: Config) -> None:
         """Put in force what `Settings.start_with` has left out. No other client knows of the store yet."""
         async with await self._connect() as store:
-            written = await drive(written_tables(store.view, with_emptied=True), store.carrier)
+            written = await drive(written_tables(store.view, with_emptied=True), store.transport)
             changes = state.settings.policy_changes(config)
             if not self._is_temporary and (
-                found := await drive(find_sooner_expiry(store.view, changes), store.carrier)
+                found := await drive(find_sooner_expiry(store.view, changes), store.transport)
             ):
                 self._confirm(found)
         state.settings.configure(config, (), written)
@@ -217,14 +217,14 @@ class LocalServer:
         return client
 
     @contextlib.asynccontextmanager
-    async def _scripting(self) -> AsyncIterator[tuple[View, Carrier]]:
+    async def _scripting(self) -> AsyncIterator[tuple[View, Transport]]:
         async with await self._connect() as store:
-            yield store.view, store.carrier
+            yield store.view, store.transport
 
     async def _convert_chunks(self) -> None:
         try:
             async with await self._connect() as store:
-                await drive(convert_at_start(store.view), store.carrier)
+                await drive(convert_at_start(store.view), store.transport)
         except TimeTierError as error:
             logger.warning("large values of an earlier release may not be converted yet: %s", error)
 

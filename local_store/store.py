@@ -118,7 +118,7 @@ class AsyncLocalStore(LocalClient):
         policy = {key: one.total_seconds() if isinstance(one, timedelta) else one for key, one in policy.items()}
         if wrong := [key for key, one in policy.items() if not isinstance(one, str | int | float | None)]:
             raise InvalidRequest(f"{wrong[0]}={policy[wrong[0]]!r}: pass it as in the configuration")
-        written = await drive(written_tables(self.view, with_emptied=True), self.carrier)
+        written = await drive(written_tables(self.view, with_emptied=True), self.transport)
         await self.change_policy(table, policy, is_empty=table not in written)
         await self.refresh_topology()
 
@@ -172,7 +172,7 @@ class AsyncLocalStore(LocalClient):
         nodes = self.view.routing.storage_nodes(0)
         ends_s = self.view.now() + self.view.settings.timeout_s
         while True:  # another process may be taking the store over
-            (reading,) = (await drive(read_clocks(self.view, nodes, confirm=True), self.carrier)).values()
+            (reading,) = (await drive(read_clocks(self.view, nodes, confirm=True), self.transport)).values()
             if not isinstance(reading, str):
                 return
             if self.view.now() > ends_s:

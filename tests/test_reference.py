@@ -15,7 +15,7 @@ from timetier.cluster.model.config.changes import _FIXED, changed_keys
 from timetier.cluster.model.config.model import Config, load_config
 from timetier.jobs import command_line
 
-USED_BY_TABLES = {"view", "carrier", "ray_dataset", "read_all_items", "read_all_pages", "read_item", "read_page"}
+USED_BY_TABLES = {"view", "transport", "ray_dataset", "read_all_items", "read_all_pages", "read_item", "read_page"}
 USED_BY_TABLES |= {
     "policies",
     "write_all",

@@ -21,7 +21,7 @@ ROOT = Path(__file__).parent.parent
 
 def draw_of_a_new_client() -> bytes:
     async def draw() -> bytes:
-        async with AsyncStore(MemoryNetwork().carrier("client"), small_topology(), FixedSource()) as store:
+        async with AsyncStore(MemoryNetwork().transport("client"), small_topology(), FixedSource()) as store:
             return store.view.random.randbytes(16)
 
     return asyncio.run(draw())

@@ -1,4 +1,4 @@
-"""Connect a client to a cluster: find Ray and the Router, check versions, choose the carrier.
+"""Connect a client to a cluster: find Ray and the Router, check versions, choose the transport.
 
 Nothing that this module imports may import Ray at the top: `find_cluster` must apply Ray's settings first.
 """
@@ -21,10 +21,10 @@ from ...cluster.api.connection.local_connection import LocalClient
 from ...cluster.base.support import formatting
 from ...cluster.base.support.per_process import PerProcess
 from ...cluster.errors import ConfigError, InvalidRequest, Unavailable
-from ...cluster.infra.carriers.base import Carrier
-from ...cluster.infra.carriers.direct import DirectCarrier, host_id
-from ...cluster.infra.carriers.tls import client_tls
 from ...cluster.infra.scripting.shares import Connection, Runner
+from ...cluster.infra.transports.base import Transport
+from ...cluster.infra.transports.direct import DirectTransport, host_id
+from ...cluster.infra.transports.tls import client_tls
 from ...cluster.model.config.model import Config
 from ...cluster.model.placement.topology import Topology
 from ...cluster.version import __version__, check_version
@@ -37,7 +37,7 @@ from ..runtime.ray_session import RayLocation, get_actor, has_stand_in, is_ray_c
 from ..runtime.relay_client import JOIN_S
 from ..runtime.store_choice import await_local_store, local_store_for
 from .cluster_search import find_cluster
-from .ray_carrier import RayCarrier, load_node_classes
+from .ray_transport import RayTransport, load_node_classes
 
 if TYPE_CHECKING:
     from ...cluster.access.datasets.table_data import LiveData, WholeTable
@@ -166,14 +166,14 @@ class RayStore(ClusterStore):
 
     def __init__(
         self,
-        carrier: Carrier,
+        transport: Transport,
         topology: Topology,
         stub: ReconnectingStub,
         config: Config,
         ray: RayLocation,
         reference: _RayReference,
     ) -> None:
-        super().__init__(carrier, topology, stub, config)
+        super().__init__(transport, topology, stub, config)
         self.place = ClusterLocation(ray, topology.namespace, topology.cluster_id)
         self._close_stub = stub.close
         self._reference = reference
@@ -211,7 +211,7 @@ class RayStore(ClusterStore):
         from .share_tasks import TaskRunner  # it imports Ray
 
         connect = partial(connect_async, namespace=self.place.namespace)
-        return TaskRunner(Connection(self.view, self.carrier), connect, hello.get("pinned_python", ""), note)
+        return TaskRunner(Connection(self.view, self.transport), connect, hello.get("pinned_python", ""), note)
 
     async def ray_dataset(self, data: LiveData | WholeTable, parallelism: int) -> Any:
         """Return a `ray.data.Dataset` of live rows, whose tasks connect to this cluster."""
@@ -237,14 +237,14 @@ async def connect_async(
     address: str | None = None,
     *,
     namespace: str = "timetier",
-    carrier: Literal["auto", "direct", "ray"] = "auto",
+    transport: Literal["auto", "direct", "ray"] = "auto",
     is_application: bool = False,
 ) -> ClusterStore:
     """Connect to the cluster of a Ray namespace, or to the local store that `local_store_for` finds.
 
     `address`: as in `ray.init`, also `ray://host:port`. None = the Ray that this process is connected to, or
-    `RAY_ADDRESS`, or the local one that `timetier up` has started; see `find_cluster`. `carrier`: `direct` connects to
-    nodes by sockets, `ray` uses Ray calls, which need no open ports; `auto` uses Ray calls only for `ray://`.
+    `RAY_ADDRESS`, or the local one that `timetier up` has started; see `find_cluster`. `transport`: `direct` connects
+    to nodes by sockets, `ray` uses Ray calls, which need no open ports; `auto` uses Ray calls only for `ray://`.
     `is_application`: see `find_cluster`.
 
     Raises Unavailable when there is no such Ray or no such cluster, ConfigError when its release is
@@ -252,13 +252,13 @@ async def connect_async(
     """
     if not isinstance(address, str | None):
         raise InvalidRequest(f"address={address!r} is a {type(address).__name__}: pass str, or None")
-    if carrier not in ("auto", "direct", "ray"):
-        raise InvalidRequest(f"carrier={carrier!r}: pass 'auto', 'direct' or 'ray'")
+    if transport not in ("auto", "direct", "ray"):
+        raise InvalidRequest(f"transport={transport!r}: pass 'auto', 'direct' or 'ray'")
     if not isinstance(namespace, str) or not namespace:
         raise InvalidRequest(f"namespace={namespace!r}: pass the name of the cluster's Ray namespace")
     if (local := await await_local_store(address, namespace)) is not None:
         return await LocalClient.connect(local.socket, local.folder)
-    return await _open(None if address is None else RayLocation(address), namespace, carrier, is_application)
+    return await _open(None if address is None else RayLocation(address), namespace, transport, is_application)
 
 
 async def connect_application(address: str | None, *, namespace: str) -> ClusterStore:
@@ -269,17 +269,17 @@ async def connect_application(address: str | None, *, namespace: str) -> Cluster
     return store
 
 
-async def _open(place: RayLocation | None, namespace: str, carrier: str, is_application: bool) -> RayStore:
+async def _open(place: RayLocation | None, namespace: str, transport: str, is_application: bool) -> RayStore:
     reference = _RayReference(refcount())
     try:
         await _find_cluster(place, namespace, is_application)
-        return await _open_held(namespace, carrier, reference)
+        return await _open_held(namespace, transport, reference)
     except BaseException as error:
         await reference.release(leave=True, wait_s=_LEAVE_S if isinstance(error, Exception) else 0)
         raise
 
 
-async def _open_held(namespace: str, carrier: str, reference: _RayReference) -> RayStore:
+async def _open_held(namespace: str, transport: str, reference: _RayReference) -> RayStore:
     stub = ReconnectingStub(namespace)
     hello = await stub.call("hello", timeout_s=_FIRST_CALL_S)
     check_version(hello, is_client=True)
@@ -290,13 +290,13 @@ async def _open_held(namespace: str, carrier: str, reference: _RayReference) -> 
     config = Config.of_running_cluster(await stub.call("config", timeout_s=_FIRST_CALL_S))
     topology = await stub.topology()
     ray = ray_location(namespace)
-    chosen: Carrier
-    if carrier == "ray" or (carrier == "auto" and ray.address.startswith("ray://")):
+    chosen: Transport
+    if transport == "ray" or (transport == "auto" and ray.address.startswith("ray://")):
         await load_node_classes(topology, _FIRST_CALL_S)
-        chosen = RayCarrier(namespace)
+        chosen = RayTransport(namespace)
     else:
         secret, network = bytes.fromhex(topology.secret), config.network
-        chosen = DirectCarrier(secret, host_id=host_id(), tls=client_tls(network), compress=network.compresses)
+        chosen = DirectTransport(secret, host_id=host_id(), tls=client_tls(network), compress=network.compresses)
     return RayStore(chosen, topology, stub, config, ray, reference)
 
 

@@ -22,8 +22,8 @@ from ...cluster.base.support.error_reasons import root_cause
 from ...cluster.base.support.headway import watch_headway, without_headway_s
 from ...cluster.base.support.interruption import interruptible
 from ...cluster.errors import TimeTierError
-from ...cluster.infra.carriers.reserved_places import use_reserved_places
 from ...cluster.infra.scripting.shares import Connection, Site
+from ...cluster.infra.transports.reserved_places import use_reserved_places
 from ...cluster.version import __version__
 from ..runtime.process_facts import ray_threads_cpu_s
 
@@ -165,7 +165,7 @@ class _Worker(threading.Thread):
                 has_begun = True
                 self._tell(BEGAN)
                 site = Site(
-                    Connection(store.view, store.carrier),
+                    Connection(store.view, store.transport),
                     self._note_progress,
                     self._output,
                     lambda: order.rate_portion,

@@ -8,10 +8,10 @@ from pathlib import Path
 
 from ...cluster.api.client.store import AsyncStore
 from ...cluster.errors import Unavailable
-from ...cluster.infra.carriers.direct import DirectCarrier, host_id
-from ...cluster.infra.carriers.tls import client_tls
 from ...cluster.infra.folders.folder_identity import is_in_use
 from ...cluster.infra.scripting.view import settings_of
+from ...cluster.infra.transports.direct import DirectTransport, host_id
+from ...cluster.infra.transports.tls import client_tls
 from ...cluster.model.config.model import Config
 from ...cluster.model.placement.topology import Topology
 from ...cluster.model.placement.topology_codec import decode_topology_file
@@ -35,8 +35,8 @@ def open_store(topology: Topology) -> AsyncStore:
     """Return a store for a short task on the running loop: it hears of no later topology."""
     config = Config.of_running_cluster(topology.config)
     secret, network = bytes.fromhex(topology.secret), config.network
-    carrier = DirectCarrier(secret, host_id=host_id(), tls=client_tls(network), compress=network.compresses)
-    return AsyncStore(carrier, topology, _NoRouter(), settings=settings_of(config.client))
+    transport = DirectTransport(secret, host_id=host_id(), tls=client_tls(network), compress=network.compresses)
+    return AsyncStore(transport, topology, _NoRouter(), settings=settings_of(config.client))
 
 
 class _NoRouter:

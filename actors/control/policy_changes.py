@@ -23,7 +23,7 @@ def guard_expiry(router: Any, config: Config, confirm: Confirm | None, *, is_und
 
     async def find() -> list[SoonerExpiry]:
         async with await connect_async(namespace=config.namespace) as store:
-            return await drive(find_sooner_expiry(store.view, changes), store.carrier)
+            return await drive(find_sooner_expiry(store.view, changes), store.transport)
 
     if found := asyncio.run(find()):
         confirm(found)

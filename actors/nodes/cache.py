@@ -15,4 +15,4 @@ class CacheNode(NodeActor):
 
     def make_service(self) -> Service:
         spec, options = self.spec, cache_options(self.config)
-        return CacheService(spec.name, spec.group, self.topology, self.carrier, counters=self.counters, **options)
+        return CacheService(spec.name, spec.group, self.topology, self.transport, counters=self.counters, **options)

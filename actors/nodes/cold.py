@@ -66,7 +66,7 @@ class ColdNode(NodeActor):
             self.spec.number,
             self.folder,
             self.topology,
-            self.carrier,
+            self.transport,
             lost=self.identity.learning,
             on_whole=self._on_refilled,
             counters=self.counters,

@@ -45,10 +45,6 @@ from ...cluster.base.support.own_folder import FolderLost, OwnFolder
 from ...cluster.base.support.process_usage import LoopLoad, loop_times, resident_mb
 from ...cluster.base.support.task_runner import TaskRunner
 from ...cluster.errors import TimeTierError, Unavailable
-from ...cluster.infra.carriers.base import Reply, answer_frame
-from ...cluster.infra.carriers.direct import DirectCarrier, DirectServer, host_id
-from ...cluster.infra.carriers.reserved_places import OTHER_FILES
-from ...cluster.infra.carriers.tls import Certificates, certificate_ends_at
 from ...cluster.infra.folders.folder_identity import (
     FolderGone,
     FolderLocked,
@@ -58,6 +54,10 @@ from ...cluster.infra.folders.folder_identity import (
     open_identity,
 )
 from ...cluster.infra.folders.sockets import remove_socket_folder, socket_path
+from ...cluster.infra.transports.base import Reply, answer_frame
+from ...cluster.infra.transports.direct import DirectServer, DirectTransport, host_id
+from ...cluster.infra.transports.reserved_places import OTHER_FILES
+from ...cluster.infra.transports.tls import Certificates, certificate_ends_at
 from ...cluster.model.config.budget import budget_mb, queued_mb, sends_mb
 from ...cluster.model.config.changes import fingerprint
 from ...cluster.model.config.model import Config
@@ -144,7 +144,7 @@ class NodeActor:
         )
         self._sampler = Sampler()
         self._slow_calls = SlowCalls(self._latencies)
-        self.carrier: DirectCarrier
+        self.transport: DirectTransport
         self.topology: Topology
         self.identity: Identity | None = None
         self._service: Service | None = None
@@ -165,7 +165,10 @@ class NodeActor:
     # ------------------------------------------------------------ hooks of the tiers
 
     def make_service(self) -> Service:
-        """Create the service of this tier, from `topology`, `carrier`, `config` and `identity`. It is started later."""
+        """Create the service of this tier, from `topology`, `transport`, `config` and `identity`.
+
+        It is started later.
+        """
         raise AssertionError("each tier makes its own")
 
     async def may_learn(self) -> bool:
@@ -182,7 +185,7 @@ class NodeActor:
     # ------------------------------------------------------------ called through Ray
 
     async def call(self, frame: bytes) -> bytes:
-        """Handle one frame of the Ray carrier; return the response (b"" for none). Raises ProtocolError."""
+        """Handle one frame of the Ray transport; return the response (b"" for none). Raises ProtocolError."""
         return await _run_on(self._loop, answer_frame(partial(_handle_from_ray, self), frame))
 
     async def settled(self, timeout_s: float) -> StartOutcome:
@@ -296,7 +299,7 @@ class NodeActor:
             remove_socket_folder(Path(self._address.unix_path))
         if self._service is not None:
             await self._service.stop()
-            await self.carrier.close()
+            await self.transport.close()
         if self.identity is not None:
             self.identity.close()
 
@@ -310,14 +313,14 @@ class NodeActor:
             await self._wait_until_home()
         self._certificates = Certificates(self.config.network, own_host(self.config.network))
         secret = bytes.fromhex(self.topology.secret)
-        self.carrier = DirectCarrier(
+        self.transport = DirectTransport(
             secret,
             host_id=host_id(),
             max_queue_bytes=sends_mb(self.tier, self.config) << 20,
             tls=self._certificates.client,
             compress=self.config.network.compresses,
         )
-        self.carrier.update(self.topology.addresses)
+        self.transport.update(self.topology.addresses)
         await self._listen(self._certificates)
         can_wait = self.tier != "cache"  # the mover notifies storage nodes directly
         self._router.follow(self._tasks, self.topology.epoch, self._update_topology, self._register, can_wait=can_wait)
@@ -340,7 +343,7 @@ class NodeActor:
         with contextlib.suppress(Exception):  # its task reports an error that lasts; the node serves all the same
             self._state_log.check()
         for peer in peers_of(self.spec.name, self.topology):
-            self._ping_s[peer] = watch_peer(self._tasks, self.carrier, peer)
+            self._ping_s[peer] = watch_peer(self._tasks, self.transport, peer)
 
     async def _wait_until_home(self) -> None:
         """Return once the node may use this machine's disk; see `home_watch.py`."""
@@ -496,8 +499,8 @@ class NodeActor:
         known, self.topology = self.topology, topology
         if self._server is not None and _secrets_of(topology) != _secrets_of(known):
             self._server.accept(*_secrets_of(topology))
-            self.carrier.use_secret(bytes.fromhex(topology.secret))
-        self.carrier.update(topology.addresses)
+            self.transport.use_secret(bytes.fromhex(topology.secret))
+        self.transport.update(topology.addresses)
         if self._service is not None:
             self._service.update(topology)
             if not _only_buckets_moved(known, topology):
@@ -578,8 +581,8 @@ class NodeActor:
         figures = self.counters.read()
         if self._server is not None:
             figures.update({f"server_{name}": value for name, value in self._server.counters.read().items()})
-        if hasattr(self, "carrier"):
-            figures.update({f"carrier_{name}": value for name, value in self.carrier.counters.read().items()})
+        if hasattr(self, "transport"):
+            figures.update({f"carrier_{name}": value for name, value in self.transport.counters.read().items()})
         return figures
 
     def _metrics(self) -> list[Exporter]:
@@ -587,7 +590,7 @@ class NodeActor:
         self.counters.set("memory_budget_bytes", budget_mb(self.tier, self.config) << 20)
         if (ends_at := certificate_ends_at(self.config.network)) is not None:
             self.counters.set("certificate_ends_at", ends_at)
-        sources = {"": self.counters, "server_": self._server.counters, "carrier_": self.carrier.counters}
+        sources = {"": self.counters, "server_": self._server.counters, "carrier_": self.transport.counters}
         found: list[Exporter] = [CountersExporter(self.tier, self.spec.name, *source) for source in sources.items()]
         if self.tier != "cold":  # clients don't call cold nodes
             found.append(LatencyExporter(self.tier, self.spec.name, self._latencies))

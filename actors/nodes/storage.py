@@ -6,7 +6,7 @@ import contextlib
 import shutil
 from pathlib import Path
 
-from ...cluster.infra.carriers.reserved_places import OTHER_FILES
+from ...cluster.infra.transports.reserved_places import OTHER_FILES
 from ...cluster.nodes.service import Service
 from ...cluster.nodes.storage.data_folder import remove_engines
 from ...cluster.nodes.storage.service import StorageService
@@ -37,7 +37,7 @@ class StorageNode(NodeActor):
             folder=self.folder,
             identity=self.identity,
             topology=self.topology,
-            carrier=self.carrier,
+            transport=self.transport,
             config=config,
             counters=self.counters,
             versions=open_version_memory(config.version_cache_dir, self.identity, config.version_cache_mb << 20),

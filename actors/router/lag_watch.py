@@ -15,9 +15,9 @@ from ...cluster.base.status.consumers import LAG_ALARM_S, GroupLag
 from ...cluster.base.support.backoff import Backoff
 from ...cluster.base.support.task_runner import TaskRunner
 from ...cluster.errors import OutcomeUnknown, TimeTierError, Unavailable
-from ...cluster.infra.carriers.base import Carrier
 from ...cluster.infra.scripting.drive import drive
 from ...cluster.infra.scripting.view import View
+from ...cluster.infra.transports.base import Transport
 
 MEASURE_S = 30.0
 _REST = 20  # times as long as a measurement has taken, if that is more
@@ -29,7 +29,7 @@ class LagWatch:
 
     def __init__(
         self,
-        connect: Callable[[], contextlib.AbstractAsyncContextManager[tuple[View, Carrier]]],
+        connect: Callable[[], contextlib.AbstractAsyncContextManager[tuple[View, Transport]]],
         now: Callable[[], float] = time.monotonic,
     ) -> None:
         self._connect = connect
@@ -58,16 +58,16 @@ class LagWatch:
         """Do what is left of `copy_records`, and return the pause until the next time."""
         if self._groups:
             with contextlib.suppress(Unavailable, OutcomeUnknown):  # an outage has its own alarm
-                async with self._connect() as (view, carrier):
-                    await drive(copy_records(view), carrier)
+                async with self._connect() as (view, transport):
+                    await drive(copy_records(view), transport)
         return MEASURE_S
 
     async def measure(self) -> float:
         """Measure once, and return the pause until the next time."""
         began = self._now()
         try:
-            async with self._connect() as (view, carrier):
-                groups = await drive(measure_groups(view, None, self._bookmarks), carrier)
+            async with self._connect() as (view, transport):
+                groups = await drive(measure_groups(view, None, self._bookmarks), transport)
         except TimeTierError as error:
             groups = [{**lag, "unknown": error.message, "is_exact": False} for lag in self._groups]
         now, before = self._now(), self._known_at

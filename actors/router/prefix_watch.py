@@ -16,9 +16,9 @@ from collections.abc import Callable
 from ...cluster.base.node_names import group_of, is_node
 from ...cluster.base.support.backoff import Backoff
 from ...cluster.base.support.task_runner import TaskRunner
-from ...cluster.infra.carriers.base import Carrier
 from ...cluster.infra.scripting.drive import drive
 from ...cluster.infra.scripting.view import View
+from ...cluster.infra.transports.base import Transport
 from ...cluster.model.placement.topology import Topology
 from ...cluster.operations.sink.ownership import NotOwner, check_prefix, follow_folders
 from ...cluster.operations.sink.settings import SinkSettings
@@ -33,13 +33,14 @@ logger = logging.getLogger(__name__)
 class PrefixWatch:
     """Checks who owns the cluster's prefixes. `connect`: as `StorageAccess.connect`.
 
-    `has_backups`: whether backups are configured, which depend on the stamps, too (`cluster/operations/backup/archive/writer.py`).
+    `has_backups`: whether backups are configured, which depend on the stamps, too
+    (`cluster/operations/backup/archive/writer.py`).
     """
 
     def __init__(
         self,
         topology: Callable[[], Topology],
-        connect: Callable[[], contextlib.AbstractAsyncContextManager[tuple[View, Carrier]]],
+        connect: Callable[[], contextlib.AbstractAsyncContextManager[tuple[View, Transport]]],
         has_backups: Callable[[], bool] = lambda: False,
     ) -> None:
         self._topology = topology
@@ -66,8 +67,8 @@ class PrefixWatch:
         async with self._checking:
             for group, url in self._prefixes().items():
                 try:
-                    async with self._connect() as (view, carrier):
-                        await drive(check_prefix(view, _CALLS, group), carrier)
+                    async with self._connect() as (view, transport):
+                        await drive(check_prefix(view, _CALLS, group), transport)
                     reasons[url] = ""
                 except NotOwner as error:
                     reasons[url] = error.message
@@ -90,8 +91,8 @@ class PrefixWatch:
         self._has_started.clear()
         if not (self._prefixes() or self._has_backups()):
             return CHECK_S
-        async with self._connect() as (view, carrier):
-            return CHECK_S if await drive(follow_folders(view, _CALLS), carrier) else FOLLOW_S
+        async with self._connect() as (view, transport):
+            return CHECK_S if await drive(follow_folders(view, _CALLS), transport) else FOLLOW_S
 
     def _prefixes(self) -> dict[int, str]:
         return {one.start: one.prefix.url for one in self._topology().placements if one.prefix is not None}

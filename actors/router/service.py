@@ -24,7 +24,7 @@ from ...cluster.base.support.counters import Counters
 from ...cluster.base.support.open_files import allowed_connections
 from ...cluster.base.support.task_runner import TaskRunner
 from ...cluster.errors import InvalidRequest
-from ...cluster.infra.carriers.reserved_places import OTHER_FILES
+from ...cluster.infra.transports.reserved_places import OTHER_FILES
 from ...cluster.model.placement.address import Address
 from ...cluster.model.placement.rebalancing import Rebalancing
 from ...cluster.operations.router.long_polls import LongPolls

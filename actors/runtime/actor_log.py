@@ -10,7 +10,7 @@ from pathlib import Path
 
 import ray
 
-from ...cluster.infra.carriers.reserved_places import use_reserved_places
+from ...cluster.infra.transports.reserved_places import use_reserved_places
 from ...cluster.operations.logs.lines import FOLDER, files_of
 from ...cluster.operations.logs.writer import hide, start_log
 from ...cluster.version import __version__

@@ -1,7 +1,8 @@
 """The actor that moves blocks between cold groups. It exists only while there is something to move.
 
-It copies in runs of `cluster/operations/sink/block_moves.py`. A run of the sink interrupts such a run; the actor then waits for
-the sink and continues. Ray restarts the actor when it dies, and so does `timetier up` if blocks are left to move.
+It copies in runs of `cluster/operations/sink/block_moves.py`. A run of the sink interrupts such a run; the actor then
+waits for the sink and continues. Ray restarts the actor when it dies, and so does `timetier up` if blocks are left to
+move.
 """
 
 from __future__ import annotations
@@ -146,7 +147,7 @@ class BlockMover:
             settings=settings_of(store.config.sink),
             progress=self._set_progress,
         )
-        self._report = report = await drive(script, store.carrier)
+        self._report = report = await drive(script, store.transport)
         self._reason = report.interrupted_by or "; ".join(report.errors[:1])
         if report.moved_bytes:
             logger.info("has moved %s of blocks", size(report.moved_bytes))

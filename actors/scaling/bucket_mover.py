@@ -100,7 +100,7 @@ class BucketMover:
             to = to_groups(Routing(await store.router_topology()), groups, mb_per_s)
         else:
             to = partial(with_rate, mb_per_s=mb_per_s) if what == "rate" else _ORDERS[what]
-        growth = await drive(change(store.view, to), store.carrier)
+        growth = await drive(change(store.view, to), store.transport)
         self._began = None  # measure the rate anew: the direction may have changed, and pauses don't count
         await self._publish(growth)
         return self._state()
@@ -129,7 +129,7 @@ class BucketMover:
             store = await self._connected()
             self._mover = self._mover or Mover(store.view)
             self._reason = ""
-            last = await move_buckets(self._mover, store.carrier, self._publish)
+            last = await move_buckets(self._mover, store.transport, self._publish)
             if last is not None and not last.done:
                 self._reason = "paused"
                 await self._has_order.wait()

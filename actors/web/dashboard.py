@@ -289,12 +289,12 @@ class Dashboard:
     async def _measure_ages(self) -> float:
         """Measure roughly how old the data in each tier is, once an hour."""
         script = survey(self._store.view, now_us=time.time_ns() // 1_000, error=_AGES_ERROR)
-        self._metrics.set_survey(await drive(script, self._store.carrier))
+        self._metrics.set_survey(await drive(script, self._store.transport))
         return _AGES_EVERY_S
 
     async def _measure_disks(self) -> float:
         began_s = time.time()
-        spaces = await drive(ask_space(self._store.view), self._store.carrier)
+        spaces = await drive(ask_space(self._store.view), self._store.transport)
         self._on_disk, self._on_disk_at_s = {node: space.nbytes for node, space in spaces.items()}, began_s
         return _DISKS_EVERY_S
 
@@ -411,7 +411,7 @@ class Dashboard:
         began_s = time.monotonic()
         try:
             script = survey(self._store.view, now_us=time.time_ns() // 1_000)
-            self._survey, self._survey_problem = await drive(script, self._store.carrier), ""
+            self._survey, self._survey_problem = await drive(script, self._store.transport), ""
         except TimeTierError as error:
             self._survey_problem = f"The tiers can't be measured at the moment: {error.message}"
         finally:
@@ -434,7 +434,7 @@ class Dashboard:
         return self._frame(request, content)
 
     async def _look_up(self, table: str, owner: bytes) -> dict[str, Any]:
-        now_us, view, carrier = time.time_ns() // 1_000, self._store.view, self._store.carrier
+        now_us, view, transport = time.time_ns() // 1_000, self._store.view, self._store.transport
         try:
             async with asyncio.timeout(_LOOK_UP_S), self._looking_up:
                 found = await self._explain(table, owner)
@@ -444,7 +444,7 @@ class Dashboard:
         places: Places | None = None
         with contextlib.suppress(TimeoutError):  # the page then says what is unknown
             async with asyncio.timeout(_LOOK_UP_S), self._looking_up:
-                places = await drive(find_places(view, found, items), carrier)
+                places = await drive(find_places(view, found, items), transport)
         shown = {"newest": newest(items, found.per_second, places), "newest_problem": problem}
         return timeline(found, now_us, places, has_times=view.routing.policy(table).has_times) | shown
 
@@ -453,7 +453,7 @@ class Dashboard:
             return await explain_from_nodes(self._store, table, owner)
         except InvalidRequest:
             with contextlib.suppress(Unavailable):  # if the table is mistyped, its error names the similar ones
-                await drive(require_table(self._store.view, table), self._store.carrier)
+                await drive(require_table(self._store.view, table), self._store.transport)
             raise
 
     async def _newest(self, found: Explanation) -> tuple[Sequence[Item], str]:
@@ -463,7 +463,7 @@ class Dashboard:
         try:
             async with self._looking_up:
                 script = read_pages(view, ReadQueries([key], [b""], [NEWEST]), _NEWEST_S, own=True)
-                read = await drive(script, self._store.carrier)
+                read = await drive(script, self._store.transport)
         except TimeTierError as error:
             return [], error.message
         return ([], read.errors[0].message) if read.errors else (read.items[0], "")

@@ -21,7 +21,7 @@ from typing import Any
 
 from timetier.cluster.api.client.store import AsyncStore
 from timetier.cluster.base.support.garbage_collector import collect_rarely
-from timetier.cluster.infra.carriers.base import Then
+from timetier.cluster.infra.transports.base import Then
 from timetier.cluster.model.config.model import Config
 from timetier.cluster.operations.backup.archive.target import Target
 from timetier.cluster.operations.backup.take.take import take_backup
@@ -39,15 +39,15 @@ _SETTLE_S = 0.3
 Span = tuple[float, float]
 
 
-class _TimingCarrier:
+class _TimingTransport:
     """Notes the `holds` of cuts. It knows their messages by name, since an earlier release lacks them."""
 
-    def __init__(self, carrier: Any) -> None:
+    def __init__(self, transport: Any) -> None:
         self.holds: dict[str, Span] = {}
-        self._carrier = carrier
+        self._transport = transport
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._carrier, name)
+        return getattr(self._transport, name)
 
     def begin(self, node: str, message: Any, timeout_s: float, then: Then) -> None:
         def resumed(*result: Any) -> None:
@@ -57,7 +57,7 @@ class _TimingCarrier:
         kind = type(message).__name__
         if kind == "BeginCut":
             self.holds.setdefault(message.cut, (time.monotonic(), time.monotonic()))
-        self._carrier.begin(node, message, timeout_s, resumed if kind == "ResumeFlushes" else then)
+        self._transport.begin(node, message, timeout_s, resumed if kind == "ResumeFlushes" else then)
 
 
 async def _write_until_told(folder: Path, pipe: Connection) -> None:
@@ -101,7 +101,7 @@ class Side:
         await asyncio.sleep(_SETTLE_S)
         pids, store = [os.getpid(), *self._nodes.pids.values()], self._store
         all_s, own_s = cpu_seconds(pids), time.process_time()
-        report = await take_backup(store.view, store.carrier, Target.of(str(self._folder)), name)
+        report = await take_backup(store.view, store.transport, Target.of(str(self._folder)), name)
         figures = {name: cpu_seconds(pids) - all_s, f"{name}, the command": time.process_time() - own_s}
         if report.items < len(self._data):
             raise RuntimeError(f"the {name} backup has only {report.items} items")
@@ -116,12 +116,12 @@ class Side:
         writers.start()
         theirs.close()
         ours.recv()
-        carrier: Any = _TimingCarrier(self._store.carrier)
+        transport: Any = _TimingTransport(self._store.transport)
         quiet_at = []
         for number in range(count):
             await asyncio.sleep(_SETTLE_S)
             quiet_at.append(time.monotonic())
-            await take_backup(self._store.view, carrier, Target.of(str(self._folder)), f"beside-{number}")
+            await take_backup(self._store.view, transport, Target.of(str(self._folder)), f"beside-{number}")
         ours.send(None)
         writes: list[Span] = ours.recv()
         writers.join()
@@ -129,7 +129,7 @@ class Side:
         def slowest_s(low: float, high: float) -> float:
             return max((ended - began for began, ended in writes if began <= high and ended >= low), default=0.0)
 
-        holds = list(carrier.holds.values())
+        holds = list(transport.holds.values())
         lengths = [ended - began for began, ended in holds]
         return {
             "hold": lengths,

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from timetier.cluster.infra.carriers.direct import DirectCarrier, host_id
+from timetier.cluster.infra.transports.direct import DirectTransport, host_id
 from timetier.cluster.model.blocks.block import FileBuilder, FileIndex, checksum, read_index
 from timetier.cluster.model.blocks.rows import Rows
 from timetier.cluster.model.config.model import Config
@@ -79,14 +79,14 @@ class _Cluster:
         topology = topology_in(folder, config)
         self._folder = folder
         self._nodes = [topology.cold_node(0, replica) for replica in range(topology.cold_replicas)]
-        self._carrier = DirectCarrier(bytes.fromhex(SECRET), host_id=host_id())
-        self._carrier.update(topology.addresses)
+        self._transport = DirectTransport(bytes.fromhex(SECRET), host_id=host_id())
+        self._transport.update(topology.addresses)
         self._crcs: dict[str, int] = {}
         self._beside: FileIndex
         self._during: list[float] = []
 
     async def close(self) -> None:
-        await self._carrier.close()
+        await self._transport.close()
 
     async def fill(self, mb: int) -> None:
         """Write files to the disk that will be lost, and one to the other disk."""
@@ -104,7 +104,7 @@ class _Cluster:
             for offset in range(0, len(data), _PIECE_BYTES):
                 piece = data[offset : offset + _PIECE_BYTES]
                 last = offset + len(piece) == len(data)
-                answer = await self._carrier.call(node, FileWrite(file, disk, offset, piece, last, crc), _CALL_S)
+                answer = await self._transport.call(node, FileWrite(file, disk, offset, piece, last, crc), _CALL_S)
                 if not isinstance(answer, FileWritten):
                     raise RuntimeError(f"{node} did not store {file}: {answer}")
 
@@ -113,7 +113,7 @@ class _Cluster:
         before = await self._reads(1.0)
         cpu = {node: cpu_seconds([pid]) for node, pid in pids.items()}
         began = time.perf_counter()
-        answer = await self._carrier.call(NODE, DiskReplace(_DISK, True), _CALL_S)
+        answer = await self._transport.call(NODE, DiskReplace(_DISK, True), _CALL_S)
         if answer != Pong():
             raise RuntimeError(f"the disk was not replaced: {answer}")
         reading = asyncio.create_task(self._reads(None))
@@ -134,7 +134,7 @@ class _Cluster:
         }
 
     async def _disk(self) -> dict[str, Any]:
-        answer = await self._carrier.call(NODE, StatusRequest(), _CALL_S)
+        answer = await self._transport.call(NODE, StatusRequest(), _CALL_S)
         assert isinstance(answer, Status), answer
         disk: dict[str, Any] = json.loads(answer.body)["disks"][_DISK]
         return disk
@@ -151,7 +151,7 @@ class _Cluster:
         while loop.time() < end:
             entry = choose.choice(self._beside.blocks)
             began = time.perf_counter()
-            answer = await self._carrier.call(
+            answer = await self._transport.call(
                 NODE, BlockRead("beside.arrow", entry.offset, entry.length, entry.crc), _CALL_S
             )
             if not isinstance(answer, BlockBytes):

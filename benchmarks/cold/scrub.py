@@ -17,7 +17,7 @@ from random import Random
 from typing import Any
 
 from timetier.cluster.base.support.counters import Counters
-from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer, host_id
+from timetier.cluster.infra.transports.direct import DirectServer, DirectTransport, host_id
 from timetier.cluster.model.blocks.block import FileBuilder, IndexEntry, read_index
 from timetier.cluster.model.blocks.rows import Rows
 from timetier.cluster.model.config.model import Config
@@ -42,7 +42,7 @@ class _Group:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self._secret = os.urandom(32)
-        self.client = DirectCarrier(self._secret, host_id=host_id())  # of the nodes too
+        self.client = DirectTransport(self._secret, host_id=host_id())  # of the nodes too
         self._servers: list[DirectServer] = []
         self.nodes: list[ColdService] = []
         self.entries: list[tuple[str, IndexEntry]] = []

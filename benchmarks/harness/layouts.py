@@ -6,14 +6,19 @@ import re
 from pathlib import Path
 
 _RENAMED = (  # what has done more than move into a layer: its name here, and there
+    (r"infra\.transports(?!\.tls)", "carriers"),
     (r"access\.explain", "admin"),
     (r"access\.requests", "transport"),
-    (r"infra\.carriers\.tls", "config.tls"),
+    (r"infra\.transports\.tls", "config.tls"),
     (r"infra\.folders", "identity"),
     (r"model\.placement\.cold_placement", "cold_placement"),
     (r"operations\.backup\.(archive|restore|salvage|take|upkeep)", "backup"),
     (r"operations\.sink_job", "connection"),
     (r"access|api|base|infra|model|nodes|operations", ""),
+)
+_WORDS = (  # names that benchmarks use, likewise
+    (r"(?<=store\.)transport\b", "carrier"),
+    (r"\bDirectTransport\b", "DirectCarrier"),
 )
 
 
@@ -32,4 +37,7 @@ def with_imports_of(checkout: Path, source: str) -> str:
     def translated(found: re.Match[str]) -> str:
         return f"{found[1]}.{name_in(checkout, found[2])}".rstrip(".")
 
+    if not (checkout / "cluster/nodes").is_dir():
+        for here, there in _WORDS:
+            source = re.sub(here, there, source)
     return re.sub(r'(timetier\.cluster|"cluster)\.([\w.]+)', translated, source)

@@ -31,7 +31,7 @@ async def run_sink(
     now_us = time.time_ns() // 1_000
     cut_offs = chosen_cut_offs(policy, now_us, before=before, by_event_time=before is not None)
     task = TableSink(table.encode(), policy, cut_offs)
-    report = await drive(sink(store.view, [task], run=run, now_us=now_us, settings=settings), store.carrier)
+    report = await drive(sink(store.view, [task], run=run, now_us=now_us, settings=settings), store.transport)
     if report.errors:
         raise RuntimeError(f"the sink failed: {report.errors[0]}")
     return report

@@ -20,9 +20,9 @@ import msgspec
 from timetier.cluster.api.client.store import AsyncStore
 from timetier.cluster.base.support.event_loop import new_event_loop
 from timetier.cluster.base.support.garbage_collector import collect_rarely
-from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer
 from timetier.cluster.infra.folders.folder_identity import open_identity
 from timetier.cluster.infra.scripting.view import settings_of
+from timetier.cluster.infra.transports.direct import DirectServer, DirectTransport
 from timetier.cluster.model.config.budget import queued_mb, sends_mb
 from timetier.cluster.model.config.model import Config
 from timetier.cluster.model.placement.address import Address
@@ -66,10 +66,10 @@ class Cluster:
         except BaseException:
             self._kill_all()
             raise
-        carrier = DirectCarrier(
+        transport = DirectTransport(
             bytes.fromhex(SECRET), host_id=str(CLIENT_HOST), compress=self._config.network.compresses
         )
-        self.store = AsyncStore(carrier, self._topology, FixedTopology(), settings=settings_of(self._config.client))
+        self.store = AsyncStore(transport, self._topology, FixedTopology(), settings=settings_of(self._config.client))
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -145,11 +145,11 @@ def _run_node(
 async def _serve(name: str, folder: Path, config: Config, topology: Topology, pipe: Connection) -> None:
     tier, address, secret = name.partition("-")[0], topology.addresses[name], bytes.fromhex(SECRET)
     compress = config.network.compresses
-    carrier = DirectCarrier(
+    transport = DirectTransport(
         secret, host_id=address.host, max_queue_bytes=sends_mb(tier, config) << 20, compress=compress
     )
-    carrier.update(topology.addresses)
-    service = make_service(name, folder, config, topology, carrier)
+    transport.update(topology.addresses)
+    service = make_service(name, folder, config, topology, transport)
     server = DirectServer(
         service.handle,
         secret,

@@ -170,9 +170,9 @@ async def _rejoin(cluster: Cluster, name: str) -> None:
 
 
 async def _move(cluster: Cluster, groups: int) -> None:
-    view, carrier = cluster.store.view, cluster.store.carrier
-    await drive(change(view, to_groups(view.routing, groups)), carrier)
-    await move_buckets(Mover(view), carrier, cluster.publish)
+    view, transport = cluster.store.view, cluster.store.transport
+    await drive(change(view, to_groups(view.routing, groups)), transport)
+    await move_buckets(Mover(view), transport, cluster.publish)
 
 
 def _rows(items: int) -> dict[str, list[Row]]:

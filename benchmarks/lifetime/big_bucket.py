@@ -113,10 +113,10 @@ class BigBucket:
                 continue
             data = builder.finish()
             for node in (topology.cold_node(0, replica) for replica in range(topology.cold_replicas)):
-                await drive(copy_to_node(node, builder.file, 0, data, checksum(data), 0, _SETTINGS), store.carrier)
+                await drive(copy_to_node(node, builder.file, 0, data, checksum(data), 0, _SETTINGS), store.transport)
             for link in links:
                 request = WriteRequest(system_timeline(BUCKET), bytes((PUT,)), [link.key], [encode_link(link)])
-                (outcome,) = await drive(write(view, [request], _SETTINGS.write_timeout_s), store.carrier)
+                (outcome,) = await drive(write(view, [request], _SETTINGS.write_timeout_s), store.transport)
                 if not isinstance(outcome, int):
                     raise outcome
                 sizes.append(len(request.values[0]))

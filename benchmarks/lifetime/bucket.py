@@ -91,7 +91,7 @@ async def _sink(store: AsyncStore, folder: Path, config: Config, windows: int, n
     while not sinking.done():
         began = time.perf_counter()
         await asyncio.gather(
-            *[store.carrier.call(node, Ping(), _PING_S) for node in store.view.routing.storage_nodes(0)]
+            *[store.transport.call(node, Ping(), _PING_S) for node in store.view.routing.storage_nodes(0)]
         )
         longest_s = max(longest_s, time.perf_counter() - began)
         await asyncio.sleep(_PING_EVERY_S)

@@ -154,7 +154,7 @@ class _Sampler:
         buckets = pack_u32([0, view.routing.topology.buckets - 1])
         question = AskAges(TABLE.encode(), buckets, b"", per_second=1_000_000)
         script = ask_any(view, view.routing.storage_nodes(0)[::-1], Query(question, Ages, Patience()))
-        answer = await drive(script, self._store.carrier)
+        answer = await drive(script, self._store.transport)
         since_us = answer.sizes.unsunk_since_us if answer.sizes is not None else None
         return None if since_us is None else round((now_us() - since_us) / 1e6 / self._plan.days(1), 1)
 

@@ -122,12 +122,12 @@ async def sink_all(folder: Path) -> dict[str, float]:
         for run in range(2):  # the second merges
             script = sink(store.view, [task], run=f"r{run}", now_us=now_us + run, settings=settings)
             began_s = cpu_seconds([os.getpid()])
-            report = await drive(script, store.carrier)
+            report = await drive(script, store.transport)
             cpu_s += cpu_seconds([os.getpid()]) - began_s
             if report.errors:
                 raise RuntimeError(f"the sink has failed: {report.errors[0]}")
             await until_evicted(store, _EVICTED_S)
-        links = await drive(strong_links(store.view, range(_BUCKETS), settings), store.carrier)
+        links = await drive(strong_links(store.view, range(_BUCKETS), settings), store.transport)
     compact(folder)
     blocks = [block for own in links.values() for link in own for block in link.blocks]
     return {"sink_cpu_s": cpu_s, "bytes_a_row": sum(one.length for one in blocks) / sum(one.rows for one in blocks)}

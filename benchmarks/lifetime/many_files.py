@@ -119,7 +119,7 @@ async def measure(folder: Path, files: int) -> Report:
     shutil.copytree(on_disk / "storage-0-0", in_store / "storage-0-0")
     with counted_minio(folder) as (server, proxy, cold), ThreadPoolExecutor(8) as pool:
         async with running(in_store, model.config(cold=cold)) as (store, _):
-            await drive(claim_prefix(store.view, _SETTINGS, 0), store.carrier)  # while it is empty
+            await drive(claim_prefix(store.view, _SETTINGS, 0), store.transport)  # while it is empty
         progress("copying them to MinIO")
         list(pool.map(lambda x: server.put(f"{cold['url']}/group-0/{x.name}", x.read_bytes()), cold_files(on_disk)))
         disks = await _rounds(on_disk, model.config(), rounds, None)

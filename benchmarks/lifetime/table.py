@@ -85,7 +85,7 @@ async def _until_shrunk(folder: Path, size: Size) -> float:
 
 
 async def _figures(store: AsyncStore, folder: Path, config: Config) -> dict[str, Any]:
-    found = await drive(survey(store.view, now_us=now_us()), store.carrier)
+    found = await drive(survey(store.view, now_us=now_us()), store.transport)
     return {
         "storage_bytes": disk_bytes(folder / _STORAGE),
         "cold_bytes": disk_bytes(folder / _COLD),

@@ -37,7 +37,7 @@ async def erasure(folder: Path, model: Model, deletions: int, rounds: int) -> Fi
                 left[owner] = [one for one in left[owner] if at not in (None, one)]
             written.append((await daily_run(store, model.settings, model.now + day * DAY)).cold_bytes)
             if day % ROUND_DAYS == 0:
-                copied.append((await take_backup(store.view, store.carrier, target, f"day-{day}")).copied_bytes)
+                copied.append((await take_backup(store.view, store.transport, target, f"day-{day}")).copied_bytes)
         for owner in {owner for owner, _ in deleted_on}:
             if await table.count(owner) != len(left[owner]):
                 raise RuntimeError(f"{owner!r} has other items than it should")

@@ -144,7 +144,7 @@ async def daily_run(store: AsyncStore, settings: SinkSettings, now_us: int) -> S
         erase_within_s=usual.erase_within,
         cadence=Cadence(86_400, usual.sink.max_wait),
     )
-    report = await drive(script, store.carrier)
+    report = await drive(script, store.transport)
     if report.errors or report.erasure_overdue_s:
         raise RuntimeError(f"the sink failed, or erasure is late: {report.errors[:1]}")
     await until_evicted(store, _PATIENCE_S)
@@ -152,7 +152,7 @@ async def daily_run(store: AsyncStore, settings: SinkSettings, now_us: int) -> S
 
 
 async def all_links(store: AsyncStore, model: Model) -> list[Link]:
-    found = await drive(strong_links(store.view, model.own_buckets, model.settings), store.carrier)
+    found = await drive(strong_links(store.view, model.own_buckets, model.settings), store.transport)
     return [link for links in found.values() for link in links]
 
 
@@ -164,7 +164,7 @@ async def put_links(store: AsyncStore, links: Sequence[Link]) -> None:
     for bucket, own in by_bucket.items():
         columns = bytes((PUT,)) * len(own), [link.key for link in own], list(map(encode_link, own))
         (outcome,) = await drive(
-            write(store.view, [WriteRequest(system_timeline(bucket), *columns)], 60), store.carrier
+            write(store.view, [WriteRequest(system_timeline(bucket), *columns)], 60), store.transport
         )
         if not isinstance(outcome, int):
             raise outcome
@@ -180,7 +180,7 @@ async def write_template(folder: Path, model: Model) -> None:
         for builder in builders:
             data = builder.finish()
             copy = copy_to_node("cold-0-0", builder.file, 0, data, checksum(data), 0, model.settings)
-            await drive(copy, store.carrier)
+            await drive(copy, store.transport)
         await put_links(store, links)
     await asyncio.to_thread(compact, folder)
 

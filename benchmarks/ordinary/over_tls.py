@@ -14,7 +14,7 @@ from pathlib import Path
 from msgspec.structs import replace
 from timetier.cluster.api.client.store import AsyncStore
 from timetier.cluster.base.support.event_loop import new_event_loop
-from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer, NodeTls
+from timetier.cluster.infra.transports.direct import DirectServer, DirectTransport, NodeTls
 from timetier.cluster.model.config.model import Config
 from timetier.cluster.model.placement.address import Address
 
@@ -36,8 +36,8 @@ def open_store(folder: Path, config: Config) -> AsyncStore:
     ports = {path.stem: int(path.read_text()) for path in folder.glob("*.port")}
     addresses = {name: Address(name, tcp_host=_HOST, tcp_port=port) for name, port in ports.items()}
     tls = NodeTls(ssl.create_default_context(cafile=folder / "cert"))
-    carrier = DirectCarrier(bytes.fromhex(nodes.SECRET), host_id="another machine", tls=tls)
-    return AsyncStore(carrier, replace(nodes.topology_in(folder, config), addresses=addresses), nodes.FixedTopology())
+    transport = DirectTransport(bytes.fromhex(nodes.SECRET), host_id="another machine", tls=tls)
+    return AsyncStore(transport, replace(nodes.topology_in(folder, config), addresses=addresses), nodes.FixedTopology())
 
 
 class _Server(DirectServer):

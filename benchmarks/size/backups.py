@@ -84,17 +84,17 @@ async def _cpu_s(work: Awaitable[object]) -> float:
 
 async def _restore(group: _Group, target: Target, manifest: Manifest) -> None:
     """Restore a backup, and do at once what the replicas would put off."""
-    await restore_backup(group.store.view, group.store.carrier, group, target, manifest, settings=_PATIENT)
+    await restore_backup(group.store.view, group.store.transport, group, target, manifest, settings=_PATIENT)
     await finish_deferred_work(group.services)
 
 
 async def _measure(folder: Path, data: Posts) -> dict[str, float]:
     target, changed = Target.of(str(folder / "backups")), data.names[::100]
     async with _running(folder) as (store, _):
-        first = await _cpu_s(take_backup(store.view, store.carrier, target, "first"))
+        first = await _cpu_s(take_backup(store.view, store.transport, target, "first"))
         await store.table(TABLE).put_many([(owner, data.base + 1, b"new") for owner in changed])
     async with _running(folder) as (store, _):
-        second = await _cpu_s(take_backup(store.view, store.carrier, target, "second"))
+        second = await _cpu_s(take_backup(store.view, store.transport, target, "second"))
     manifest = find_backup(target, "second")
     if manifest.items != len(data) + len(changed):
         raise RuntimeError(f"the second backup has {manifest.items} items")
@@ -116,7 +116,7 @@ def measure(folder: Path, owners: int) -> dict[str, float]:
 async def _back_up_and_restore(folder: Path, data: Posts) -> dict[str, float]:
     target = Target.of(str(folder / "backups"))
     async with _running(folder) as (store, _):
-        backup = await _cpu_s(take_backup(store.view, store.carrier, target, "first"))
+        backup = await _cpu_s(take_backup(store.view, store.transport, target, "first"))
     async with _running(folder / "new") as group:
         restore = await _cpu_s(_restore(group, target, find_backup(target, "first")))
         for owner in data.names[:: max(1, data.owners // 20)]:

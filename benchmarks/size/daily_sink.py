@@ -95,16 +95,16 @@ class _Week:
 
     async def _run(self, day: int) -> None:
         """Do what the job does on the day when that day of the window is old enough, and wait for the replicas."""
-        view, carrier, config = self._store.view, self._store.carrier, self._config
+        view, transport, config = self._store.view, self._store.transport, self._config
         now_us = _START_US + day * _DAY_US + view.routing.policy(TABLE).cold_after
-        names = tuple(name.decode() for name in await drive(tables_in_use(view, self._settings), carrier))
+        names = tuple(name.decode() for name in await drive(tables_in_use(view, self._settings), transport))
         tasks = tables_to_sink(view.routing.topology, names, None, False, now_us, config.sink.max_wait)
         options: dict[str, Any] = {"settings": self._settings, "erase_within_s": config.erase_within}
         if _HAS_TURNS:
             from timetier.cluster.operations.sink.turns import Cadence
 
             options["cadence"] = Cadence(_DAY_S, config.sink.max_wait)
-        report = await drive(sink(view, tasks, run=f"day-{day}", now_us=now_us, **options), carrier)
+        report = await drive(sink(view, tasks, run=f"day-{day}", now_us=now_us, **options), transport)
         if report.errors:
             raise RuntimeError(f"the sink failed: {report.errors[0]}")
         self._sunk += report.rows
@@ -128,7 +128,7 @@ class _Week:
         return (cpu_seconds(self._pids) - began_cpu_s) / (time.monotonic() - began_s)
 
     async def _live_bytes(self) -> int:
-        found = await drive(strong_links(self._store.view, range(_BUCKETS), self._settings), self._store.carrier)
+        found = await drive(strong_links(self._store.view, range(_BUCKETS), self._settings), self._store.transport)
         return sum(block.length for links in found.values() for link in links for block in link.blocks)
 
 

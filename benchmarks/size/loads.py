@@ -18,7 +18,7 @@ from timetier.cluster.api.client.store import AsyncStore
 from timetier.cluster.api.client.sync_store import Store, Table, mark_reads_as_own
 from timetier.cluster.base.support.garbage_collector import collect_rarely
 from timetier.cluster.base.support.process_usage import LoopLoad
-from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer, host_id
+from timetier.cluster.infra.transports.direct import DirectServer, DirectTransport, host_id
 from timetier.cluster.model.config.model import Config
 from timetier.cluster.model.messages import Message, Ping
 from timetier.cluster.nodes.service import answer_ping
@@ -58,9 +58,9 @@ async def _start_nodes(folder: Path, stack: contextlib.AsyncExitStack) -> list[A
     names = [name for name in topology.node_names() if name.startswith("storage")]
     services = [await start_service(name, folder, _CONFIG, topology, stack) for name in names]
     name = next(name for name in topology.node_names() if name.startswith("cache"))
-    carrier = DirectCarrier(secret, host_id=host_id())
-    carrier.update(topology.addresses)
-    cache = make_service(name, folder, _CONFIG, topology, carrier)
+    transport = DirectTransport(secret, host_id=host_id())
+    transport.update(topology.addresses)
+    cache = make_service(name, folder, _CONFIG, topology, transport)
     load = LoopLoad()
 
     async def handle(message: Message) -> Any:
@@ -69,7 +69,7 @@ async def _start_nodes(folder: Path, stack: contextlib.AsyncExitStack) -> list[A
     server = DirectServer(handle, secret, begin=cache.begin, name=name, unix_path=str(folder / f"{name}.s"))
     await cache.start()
     await server.start()
-    for stop in (carrier.close, cache.stop, server.stop):
+    for stop in (transport.close, cache.stop, server.stop):
         stack.push_async_callback(stop)
     return services
 

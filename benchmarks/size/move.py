@@ -10,8 +10,8 @@ from typing import Any
 
 from msgspec import structs
 from timetier.cluster.base.support.process_usage import LoopLoad
-from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer, host_id
 from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.infra.transports.direct import DirectServer, DirectTransport, host_id
 from timetier.cluster.model.config.model import Config
 from timetier.cluster.model.keys import timeline_key
 from timetier.cluster.model.messages import Message, Ping
@@ -31,9 +31,9 @@ async def start_service(
     name: str, folder: Path, config: Config, topology: Topology, stack: contextlib.AsyncExitStack
 ) -> Any:
     secret, load = bytes.fromhex(SECRET), LoopLoad()
-    carrier = DirectCarrier(secret, host_id=host_id())
-    carrier.update(topology.addresses)
-    service = make_service(name, folder, config, topology, carrier)
+    transport = DirectTransport(secret, host_id=host_id())
+    transport.update(topology.addresses)
+    service = make_service(name, folder, config, topology, transport)
 
     async def handle(message: Message) -> Any:
         return await (answer_ping(service, load) if isinstance(message, Ping) else service.handle(message))
@@ -43,7 +43,7 @@ async def start_service(
     service._node.identity.mark_formatted()
     service.allow_votes()
     await server.start()
-    for stop in (carrier.close, service.stop, server.stop):
+    for stop in (transport.close, service.stop, server.stop):
         stack.push_async_callback(stop)
     return service
 
@@ -72,16 +72,16 @@ async def _measure(folder: Path, data: History, stack: contextlib.AsyncExitStack
         )
 
     publish(topology.growth)
-    await drive(change(view, to_groups(view.routing, 2)), store.carrier)
-    began, growth = time.process_time(), await drive(mover.read(), store.carrier)
+    await drive(change(view, to_groups(view.routing, 2)), store.transport)
+    began, growth = time.process_time(), await drive(mover.read(), store.transport)
     while growth is not None and not growth.done:
-        await drive(mover.announce(growth), store.carrier)
+        await drive(mover.announce(growth), store.transport)
         if not growth.sealed:
             publish(growth)
-        growth = await drive(mover.advance(growth), store.carrier)
+        growth = await drive(mover.advance(growth), store.transport)
     assert growth is not None, "nobody pauses the move"
     moved = time.process_time()
-    await drive(mover.announce(growth), store.carrier)
+    await drive(mover.announce(growth), store.transport)
     publish(growth)
     for service in services:  # else the visits of log entries would come in ten minutes
         object.__setattr__(service._settings, "log_keep_s", 0.5)

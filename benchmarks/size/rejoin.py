@@ -91,7 +91,7 @@ class _Group:
             return await has("voting", "timelines_relearned") and not status["quarantine"]
 
         await until(partial(has, "voting"), _POLL_S)
-        await self._store.carrier.call(_WIPED, ScrubNow(1_000), 30.0)
+        await self._store.transport.call(_WIPED, ScrubNow(1_000), 30.0)
         await until(partial(has, "failed"), _POLL_S)
         began = time.monotonic()
         await until(partial(has, "voting", "tables_cut_out"), _POLL_S)

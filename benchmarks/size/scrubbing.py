@@ -56,7 +56,7 @@ class _ScrubbedMix:
         self._next_time += len(steps)
         calls = CountedCalls(iter([step_call(self._subject, step) for step in steps]))
         for name in self._replicas:
-            await self._store.carrier.call(name, ScrubNow(pace), _CALL_S)
+            await self._store.transport.call(name, ScrubNow(pace), _CALL_S)
         before, began = await self._bytes_read(), time.monotonic()
         timing = await time_calls(
             self._subject, calls, WORKLOADS["mix64"], self._seconds, lambda: cpu_by_part(self._pids)

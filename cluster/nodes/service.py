@@ -9,13 +9,13 @@ from msgspec.structs import replace
 from ..base.status.nodes import ServiceStatus
 from ..base.support.counters import Counters
 from ..base.support.process_usage import LoopLoad
-from ..infra.carriers.base import Reply
+from ..infra.transports.base import Reply
 from ..model.messages import Message, Ping, Pong
 from ..model.placement.topology import Topology
 
 
 class Service(Protocol):
-    """A node without its process: it handles messages, and sends its own over the carrier that it was given."""
+    """A node without its process: it handles messages, and sends its own over the transport that it was given."""
 
     counters: Counters
 

@@ -69,7 +69,7 @@ async def _run(
         raise InvalidRequest("this cluster writes its cold files to disks: it has no prefix to adopt")
     if agreed not in ("", topology.goal_prefix.url):
         raise InvalidRequest(f"the cluster has begun to move away from {agreed}: nothing was adopted")
-    await drive(script(store.view, SinkSettings(), topology.goal_cold_groups.start), store.carrier)
+    await drive(script(store.view, SinkSettings(), topology.goal_cold_groups.start), store.transport)
     with contextlib.suppress(TimeTierError):  # else the alarm ends a minute later
         await store.router_call("check_prefixes")
     return topology.goal_prefix.url

@@ -39,7 +39,7 @@ async def _show_clocks(cluster: ClusterOptions, confirm: bool) -> None:
 
     async with await connect_async(namespace=cluster.namespace) as store:
         nodes = in_tiers(store.view.routing.topology.node_names(), "storage")
-        readings = await drive(read_clocks(store.view, nodes, confirm=confirm), store.carrier)
+        readings = await drive(read_clocks(store.view, nodes, confirm=confirm), store.transport)
     fields = {
         node: {"error": one} if isinstance(one, str) else msgspec.structs.asdict(one) for node, one in readings.items()
     }
@@ -70,8 +70,8 @@ async def _reset_horizon(cluster: ClusterOptions, table: str) -> None:
 
     table_bytes(table)
     async with await connect_async(namespace=cluster.namespace) as store:
-        await drive(require_table(store.view, table), store.carrier)
-        buckets, horizon = await drive(lower_horizon(store.view, table), store.carrier)
+        await drive(require_table(store.view, table), store.transport)
+        buckets, horizon = await drive(lower_horizon(store.view, table), store.transport)
     left = horizon if buckets and horizon != MIN_TIMESTAMP else None
     if not buckets:
         text = f"table {table} has no horizon that its retention does not explain"

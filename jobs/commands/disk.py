@@ -251,12 +251,12 @@ async def _retry_disk(store: ClusterStore, node: str, ordinal: int) -> list[Disk
 
 async def _ask(store: ClusterStore, node: str, message: Message) -> Message:
     from ...actors.control.rebuild import check_cold_node
-    from ...cluster.infra.carriers.base import CallError
+    from ...cluster.infra.transports.base import CallError
     from ...cluster.model.messages import DiskReplace, raise_failure
 
     check_cold_node(store.view.routing.topology, node)
     try:
-        answer = await store.carrier.call(
+        answer = await store.transport.call(
             node, message, _ERASE_TIMEOUT_S if isinstance(message, DiskReplace) else _CALL_TIMEOUT_S
         )
     except CallError as error:

@@ -142,7 +142,7 @@ async def _find_damage(store: ClusterStore) -> tuple[str, dict[str, list[str]]]:
     from ...cluster.operations.admin.lasting_losses import lasting_loss
 
     topology = store.view.routing.topology
-    return await drive(lasting_loss(topology), store.carrier), await drive(find_kept_files(topology), store.carrier)
+    return await drive(lasting_loss(topology), store.transport), await drive(find_kept_files(topology), store.transport)
 
 
 async def _find_folders(given: str | None, store: ClusterStore) -> tuple[Config, list[KnownFolder | str]]:
@@ -151,7 +151,7 @@ async def _find_folders(given: str | None, store: ClusterStore) -> tuple[Config,
     from ...cluster.operations.backup.archive.destinations import known_folders
     from ...cluster.operations.backup.archive.erasure_folders import by_uri
 
-    named, known = by_uri([given, store.config.backup.uri]), await drive(known_folders(store.view), store.carrier)
+    named, known = by_uri([given, store.config.backup.uri]), await drive(known_folders(store.view), store.transport)
     return store.config, [*named.values(), *(folder for folder in known if folder.uri not in named)]
 
 
@@ -182,7 +182,7 @@ async def _leave_records(given: str | None, store: ClusterStore) -> dict[str, st
     if not lacking and given is None:
         return {}
     try:
-        here = await RecordFolders().update(store.view, store.carrier, OUTSIDE_S, store.config.backup.uri, given)
+        here = await RecordFolders().update(store.view, store.transport, OUTSIDE_S, store.config.backup.uri, given)
     except TimeTierError as error:
         return lacking | ({} if given is None else {"--backups": error.message})
     if THE_ROUTER in lacking:

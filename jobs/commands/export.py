@@ -94,14 +94,15 @@ def export(
         source = store.table(table)
         selection = _selection(source, owners, since, after, before)
         access = access_to(source.asynchronous)
-        store.run(drive(require_table(access.view, table), access.carrier))  # with a `default_table` any name opens
-        clocks = store.run(drive(read_group_clocks(access.view, table, selection), access.carrier))  # before any item
+        store.run(drive(require_table(access.view, table), access.transport))  # with a `default_table` any name opens
+        clocks = store.run(drive(read_group_clocks(access.view, table, selection), access.transport))  # before any item
         selection = selection._replace(written=written_span(written_since, clocks))
         following = next_written_since(clocks)
         if written_since is not None and (reason := why_early(clocks)):
             warn(reason)
         order = ExportOrder(table, source.policy, selection, file_format)
-        runner = Runner(Connection(access.view, access.carrier))  # a task that is killed could not take back its output
+        # a task that is killed could not take back its output
+        runner = Runner(Connection(access.view, access.transport))
         if file and not owners and isinstance(connected := source.asynchronous.store, ClusterStore):
             runner = store.run(connected.runner(warn))
         # On a terminal the items would tear the bar.

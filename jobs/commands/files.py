@@ -23,8 +23,8 @@ def files(table: str, parts: bool, cluster: ClusterOptions) -> None:
     from ...cluster.access.datasets.listing import list_blocks
     from ...cluster.access.datasets.overlays import OverlaySettings, parts_of
     from ...cluster.api.client.table import access_to
-    from ...cluster.infra.carriers.connection import host_id
     from ...cluster.infra.scripting.drive import drive
+    from ...cluster.infra.transports.connection import host_id
     from ...cluster.model.keys import parts_table
 
     blocks = size = outdated = 0
@@ -32,7 +32,7 @@ def files(table: str, parts: bool, cluster: ClusterOptions) -> None:
         access = access_to(store.table(table).asynchronous)
         name = (parts_table(table) if parts else table).encode()
         for buckets in parts_of(access.view, OverlaySettings()):
-            found = store.run(drive(list_blocks(access.view, name, buckets, host_id()), access.carrier))
+            found = store.run(drive(list_blocks(access.view, name, buckets, host_id()), access.transport))
             lines = [formatting.json_line(block._asdict()) for block in found]
             if lines and cluster.as_json:  # in parts, since the list may not fit into memory
                 click.echo((", " if blocks else '{"blocks": [').encode() + ", ".join(lines).encode(), results(), False)

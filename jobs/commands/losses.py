@@ -1,7 +1,8 @@
 """`timetier repair --accept-loss`: the timelines that damaged blocks have left with too few good copies.
 
-It accepts their loss (`cluster/operations/admin/losses.py`), mends what depends on them (`cluster/operations/backup/salvage/dependents.py`), and then
-has the nodes forget them. So the next run finishes one that has failed or was killed.
+It accepts their loss (`cluster/operations/admin/losses.py`), mends what depends on them
+(`cluster/operations/backup/salvage/dependents.py`), and then has the nodes forget them. So the next run finishes one
+that has failed or was killed.
 """
 
 from __future__ import annotations
@@ -60,15 +61,15 @@ async def _run(store: ClusterStore, cluster: ClusterOptions, *, dry_run: bool) -
     from ...cluster.operations.backup.salvage.dependents import mend_dependents
 
     topology = store.view.routing.topology
-    carrier = store.carrier
-    report = await drive(find_losses(topology, accepts=not dry_run), carrier)
-    mending = await drive(mend_dependents(store.view, [] if dry_run else report.unmended), carrier)
-    result = _Result(report, mending, dry_run, await drive(find_kept_files(topology), carrier))
+    transport = store.transport
+    report = await drive(find_losses(topology, accepts=not dry_run), transport)
+    mending = await drive(mend_dependents(store.view, [] if dry_run else report.unmended), transport)
+    result = _Result(report, mending, dry_run, await drive(find_kept_files(topology), transport))
     if not mending.advice:
-        result.unmarked = await drive(mark_mended(topology, mending.mended), carrier)
+        result.unmarked = await drive(mark_mended(topology, mending.mended), transport)
     show(_result_json(result), "\n".join(_result_lines(result)), as_json=cluster.as_json)
     if mending.advice:  # only now, so that no kill loses it; the exit status is 1 anyway
-        await drive(mark_mended(topology, mending.mended), carrier)
+        await drive(mark_mended(topology, mending.mended), transport)
     return result
 
 

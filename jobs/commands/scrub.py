@@ -17,7 +17,7 @@ from .verify import check_files
 
 if TYPE_CHECKING:
     from ...cluster.api.client.store import AsyncStore
-    from ...cluster.infra.carriers.base import Carrier
+    from ...cluster.infra.transports.base import Transport
 
 
 _CALL_TIMEOUT_S = 10.0
@@ -142,7 +142,7 @@ async def scrub_now(
             busy = [name for name in up if "round" in states[name]["scrub"] or not _is_good(states[name])]
             own = busy or (up or own)[:1]
         chosen += own
-    await _start_rounds(store.carrier, chosen, mb_per_s)
+    await _start_rounds(store.transport, chosen, mb_per_s)
     return await follow_rounds(store, chosen, progress)
 
 
@@ -172,14 +172,14 @@ def _scrub_state(node: NodeStatus) -> ScrubState:
     return state
 
 
-async def _start_rounds(carrier: Carrier, nodes: Sequence[str], mb_per_s: float) -> None:
+async def _start_rounds(transport: Transport, nodes: Sequence[str], mb_per_s: float) -> None:
     """Start a round on each node. Raises Unavailable when one does not respond."""
-    from ...cluster.infra.carriers.base import CallError
+    from ...cluster.infra.transports.base import CallError
     from ...cluster.model.messages import Pong, ScrubNow, raise_failure
 
     for name in nodes:
         try:
-            answer = await carrier.call(name, ScrubNow(mb_per_s), _CALL_TIMEOUT_S)
+            answer = await transport.call(name, ScrubNow(mb_per_s), _CALL_TIMEOUT_S)
         except (CallError, TimeoutError) as error:
             raise Unavailable(f"{name} does not respond: {error or 'timed out'}") from None
         raise_failure(answer)

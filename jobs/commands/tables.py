@@ -221,7 +221,7 @@ async def _plan_change(store: ClusterStore, name: str, changes: Policy | None, *
     from ...cluster.model.config.tables import TableConfig
     from ...cluster.operations.router.state.table_policies import stricter_limits
 
-    written = await drive(written_tables(store.view, with_emptied=True), store.carrier)
+    written = await drive(written_tables(store.view, with_emptied=True), store.transport)
     is_empty, configured = name not in written, store.view.routing.topology.tables
     similar = similar_names(name, {*written, *configured}) if is_empty and name not in configured else []
     before, after = await store.router_call("plan_table", name, changes, is_empty or correct_unit)
@@ -229,7 +229,7 @@ async def _plan_change(store: ClusterStore, name: str, changes: Policy | None, *
         return PolicyEdit(before, after, is_empty, similar, [], None)
     limits = stricter_limits(None if before is None else TableConfig(**before), TableConfig(**after))
     counts = count_expiring(store.view, name, after["timestamp_unit"], limits)
-    expiring, too_long, idle = await drive(counts, store.carrier)
+    expiring, too_long, idle = await drive(counts, store.transport)
     at_us = (await store.sink_outlook()).next_at_us if expiring or too_long or idle else None
     return PolicyEdit(before, after, is_empty, similar, expiring, at_us, too_long, idle)
 
@@ -240,8 +240,8 @@ async def _plan_drop(store: ClusterStore, name: str) -> TableSize:
     from ...cluster.access.catalog.table_listing import table_size
     from ...cluster.infra.scripting.drive import drive
 
-    await drive(require_table(store.view, name), store.carrier)
-    return await drive(table_size(store.view, name), store.carrier)
+    await drive(require_table(store.view, name), store.transport)
+    return await drive(table_size(store.view, name), store.transport)
 
 
 async def _drop_table(

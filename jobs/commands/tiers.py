@@ -81,7 +81,7 @@ async def run_tiers(
         script = survey(
             store.view, now_us=now_us, table=table, exact=exact, error=error, progress=progress, freeing_s=freeing_s
         )
-        return await drive(script, store.carrier), store.config.prices, store.view.routing.topology
+        return await drive(script, store.transport), store.config.prices, store.view.routing.topology
 
 
 # ---------------------------------------------------------------- JSON

@@ -133,7 +133,7 @@ def _repair_objects(uri: str, dry_run: bool, cluster: ClusterOptions) -> int:
 
     backups = Target.of(uri)
     report = with_store(
-        cluster.namespace, lambda store: repair_objects(store.view, store.carrier, backups, dry_run=dry_run)
+        cluster.namespace, lambda store: repair_objects(store.view, store.transport, backups, dry_run=dry_run)
     )
     lines = [f"{'to be put' if dry_run else 'put'} back: {one_line(name)}" for name in report.repaired]
     lines += [f"NOT put back: {one_line(name)}: {one_line(why)}" for name, why in report.failed.items()]
@@ -211,7 +211,7 @@ async def _find_items(store: ClusterStore, report: VerifyReport, limit: int) -> 
         if difference.kind == "differs" and difference.table:
             script = differing_items(store.view.routing.topology, difference, limit)
             try:
-                found[at] = await drive(script, store.carrier)
+                found[at] = await drive(script, store.transport)
             except Unavailable as error:
                 found[at] = error.message
     return found
@@ -227,7 +227,7 @@ async def check_files(store: AsyncStore, table: bytes | None = None) -> StoredFi
     if not any(placement.prefix for placement in store.view.routing.topology.placements):
         return None
     read_links = partial(strong_links, store.view, settings=SinkSettings(), owners=False)
-    return await drive(check_stored_files(store.view, read_links, table), store.carrier)
+    return await drive(check_stored_files(store.view, read_links, table), store.transport)
 
 
 # ---------------------------------------------------------------- output

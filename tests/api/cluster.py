@@ -19,7 +19,7 @@ from support.client_settings import client_settings
 from support.topologies import small_topology
 from timetier.cluster.api.client.store import AsyncStore
 from timetier.cluster.errors import TimeTierError
-from timetier.cluster.infra.carriers.base import Handler
+from timetier.cluster.infra.transports.base import Handler
 from timetier.cluster.model.config.model import StorageConfig
 from timetier.cluster.model.messages import BlockRead, ChosenAll, Message, PeerBatch, Status, StatusRequest
 from timetier.cluster.model.placement.topology import Restoring, TablePolicy, Topology
@@ -100,7 +100,11 @@ class Cluster(InProcessCluster):
         """Return a new client. Needs the running loop."""
         seed = self._random.getrandbits(64)
         return AsyncStore(
-            self.network.carrier(f"client-{seed}"), self.topology, self, random=Random(seed), settings=client_settings()
+            self.network.transport(f"client-{seed}"),
+            self.topology,
+            self,
+            random=Random(seed),
+            settings=client_settings(),
         )
 
     # ------------------------------------------------------------ the Router

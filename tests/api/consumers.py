@@ -89,7 +89,7 @@ class Consumers(Writes):
         """Fail at some work, and end its pauses as `timetier consumers retry` does. All of it must come again."""
 
         def run(script: Any) -> Any:
-            return self.loop.run(drive(script, self.client.carrier))
+            return self.loop.run(drive(script, self.client.transport))
 
         self._note_group(table)
         with pytest.raises(InvalidRequest, match="has no group"):

@@ -49,7 +49,7 @@ class Horizons(Session):
 
     def _version_of(self, table: str, owner: bytes) -> int:
         key = timeline_key(table.encode(), owner, self.cluster.shape.buckets)
-        return self.loop.run(drive(read_version(self.client.view, key, 30.0), self.client.carrier))
+        return self.loop.run(drive(read_version(self.client.view, key, 30.0), self.client.transport))
 
     def set_retention(self, table: str, days: int) -> None:
         """Change a policy; 0 days remove the retention. The horizon stays until the next run of the sink."""
@@ -64,7 +64,7 @@ class Horizons(Session):
         goals = {name: self.model.horizon_by_policy(name) for name in self.model.policies}
         due = {name: self._with_horizon(name) for name, goal in goals.items() if goal < self.model.horizons[name]}
         groups = range(self.cluster.topology.storage_groups)
-        assert self.loop.run(drive(lower_horizons(self.client.view, groups), self.client.carrier)) == []
+        assert self.loop.run(drive(lower_horizons(self.client.view, groups), self.client.transport)) == []
         for name, owners in due.items():
             self._note_lowering(name, owners, goals[name])
         super().sink(table, before)
@@ -77,7 +77,7 @@ class Horizons(Session):
         self.wait()
         owners = [owner for (name, owner), one in self.model.timelines.items() if name == table and one.version]
         keys = [timeline_key(table.encode(), owner, self.cluster.shape.buckets) for owner in owners]
-        found = self.loop.run(drive(current_versions(self.client.view, keys, 10.0), self.client.carrier))
+        found = self.loop.run(drive(current_versions(self.client.view, keys, 10.0), self.client.transport))
         return [owner for owner, key in zip(owners, keys, strict=True) if found.horizons[key] > LEAST]
 
     def _note_lowering(self, table: str, owners: list[bytes], horizon: int) -> None:

@@ -32,7 +32,7 @@ def run_with(api: Session, script: Script[T], before: Callable[[list[Call]], Non
 
     calls = None
     while True:
-        calls, result = api.loop.run(drive(until_calls(calls), api.client.carrier))
+        calls, result = api.loop.run(drive(until_calls(calls), api.client.transport))
         if calls is None:
             return cast("T", result)
         before(calls)

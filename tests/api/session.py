@@ -196,7 +196,7 @@ class Session:
         """Check that all replicas have the same."""
         self.heal()
         self.wait()
-        report = self.loop.run(drive(verify_replicas(self.client.view.routing), self.client.carrier))
+        report = self.loop.run(drive(verify_replicas(self.client.view.routing), self.client.transport))
         assert report.ok, report
 
     # ------------------------------------------------------------ jobs
@@ -221,7 +221,7 @@ class Session:
         settings = SinkSettings(block_rows=block_rows, file_bytes=1 << 18, orphan_grace_s=0, merge_every_s=0)
         tasks = [TableSink(table.encode(), policy, cut_offs)]
         script = sink(self.client.view, tasks, run=f"run-{self._sinks}", now_us=now_us, settings=settings)
-        report = self.loop.run(drive(script, self.client.carrier))
+        report = self.loop.run(drive(script, self.client.transport))
         assert not report.errors, report.errors
         self.model.sink(table, before, is_sure=not self._may_lag)
         self._note_sink(table)
@@ -248,9 +248,9 @@ class Session:
     def backup(self) -> None:
         """Take a backup, also of a write that was acknowledged just now."""
         if not self._backups:  # as the command does
-            self.loop.run(drive(note_folder(self.client.view, self._target()), self.client.carrier))
+            self.loop.run(drive(note_folder(self.client.view, self._target()), self.client.transport))
         self._backups += 1
-        self.loop.run(take_backup(self.client.view, self.client.carrier, self._target(), f"b{self._backups}"))
+        self.loop.run(take_backup(self.client.view, self.client.transport, self._target(), f"b{self._backups}"))
         self.saved = self.model.copy()
 
     def restore(self, **changes: Any) -> None:
@@ -263,7 +263,7 @@ class Session:
         self.model.day = day
         self._begin(self.cluster.shape._replace(**changes))
         manifest = find_backup(self._target(), f"b{self._backups}")
-        self.loop.run(restore_backup(self.client.view, self.client.carrier, self.cluster, self._target(), manifest))
+        self.loop.run(restore_backup(self.client.view, self.client.transport, self.cluster, self._target(), manifest))
         self.model.base = self._version_base()
         assert self.model.base > max(lost, default=0), "a version may be given twice"
         self.left_out = set()

@@ -206,13 +206,13 @@ def test_a_start_converts_every_tier_once_and_stops_no_run(api: Upgraded) -> Non
     with pytest.raises(Unavailable, match="'cold' is still in the chunks"):
         api.table.cold_dataset()
     running = Epoch(api.client.view, api.settings, "run", api._now_us())
-    api.loop.run(drive(running.take(), api.client.carrier))
+    api.loop.run(drive(running.take(), api.client.transport))
     api.start()
     assert (api.stored("cold") == [LARGE], api.stored("hot")) == (True, [SHORT])
     api.table.cold_dataset()
     api.start()
     assert (api.sent[AskChunks], api.sent[Write]) == (0, 0)
-    api.loop.run(drive(running.write(ended_us=1), api.client.carrier))
+    api.loop.run(drive(running.write(ended_us=1), api.client.transport))
 
 
 def test_a_cluster_that_began_without_chunks_converts_only_announced_ones_at_its_start(api: Upgraded) -> None:
@@ -236,7 +236,7 @@ def test_a_restore_of_a_table_joins_chunks(api: Upgraded, owner: str | None) -> 
     target, choice = api._target(), TableChoice("plain", owner=owner, overwrite=True)
     versions = set()
     for _ in range(2):
-        restore = restore_table(api.client.view, api.client.carrier, target, find_backup(target, None), choice)
+        restore = restore_table(api.client.view, api.client.transport, target, find_backup(target, None), choice)
         (error,) = api.loop.run(restore).errors
         assert "lacks some of its chunks" in error and (api.stored("o") == [LARGE, b"small"]) is True
         versions.add(api.table.timeline("o").version)

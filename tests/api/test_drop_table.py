@@ -67,12 +67,12 @@ def sink_of(api: Checked, *tables: str) -> Script[SinkReport]:
 
 def collect(api: Checked) -> None:
     """Run the sink as a job does that finds no table."""
-    assert not api.loop.run(drive(sink_of(api), api.client.carrier)).errors
+    assert not api.loop.run(drive(sink_of(api), api.client.transport)).errors
 
 
 def links(api: Checked) -> list[Link]:
     script = strong_links(api.client.view, range(api.cluster.shape.buckets), SinkSettings())
-    found = api.loop.run(drive(script, api.client.carrier))
+    found = api.loop.run(drive(script, api.client.transport))
     return [link for its in found.values() for link in its if link.table == TABLE.encode()]
 
 
@@ -96,7 +96,7 @@ def test_a_dropped_table_is_in_no_list_dataset_or_backup_and_its_files_go_unread
         api.cluster.steps.clear()
         api.drop_table(TABLE)
         assert not links(api)
-        found = api.loop.run(drive(survey(api.client.view, now_us=api._now_us()), api.client.carrier))
+        found = api.loop.run(drive(survey(api.client.view, now_us=api._now_us()), api.client.transport))
         assert [tiers.table for tiers in found.tables] == ["plain"]
         api.cold_dataset(TABLE)
         api.backup()
@@ -123,7 +123,7 @@ def test_a_purge_after_a_drop_removes_its_files_within_their_grace(object_store:
             erase_within_s=7 * DAY_S,
             purge=True,
         )
-        assert (api.loop.run(drive(script, api.client.carrier)).errors, files(api)) == ([], set())
+        assert (api.loop.run(drive(script, api.client.transport)).errors, files(api)) == ([], set())
 
 
 @both_ways
@@ -149,7 +149,7 @@ def test_a_table_that_has_only_a_horizon_left_is_not_listed(over_http: bool) -> 
         api.put("expiring", "a", START_S * 1_000, b"")
         api.sink("expiring")
         api.drop_table("expiring")
-        found = api.loop.run(drive(survey(api.client.view, now_us=api._now_us()), api.client.carrier))
+        found = api.loop.run(drive(survey(api.client.view, now_us=api._now_us()), api.client.transport))
         assert found.tables == []
 
 
@@ -185,7 +185,7 @@ def test_nothing_is_left_whatever_comes_between_two_steps(then: str) -> None:
             raise Interrupted
         if len(steps) == step:
             script = sink_of(api, TABLE) if then == "sink" else sink_of(api)
-            assert not api.loop.run(drive(script, api.client.carrier)).errors
+            assert not api.loop.run(drive(script, api.client.transport)).errors
 
     with checked(SMALL) as api:
         for step in itertools.count(1):
@@ -262,7 +262,7 @@ def test_a_wipe_that_arrives_after_an_interruption_deletes_no_later_write() -> N
         api.drop_table(TABLE)
         api.put(TABLE, "a", 1, b"new")
         (call,) = held
-        api.loop.run(api.client.carrier.call(call.node, call.message, 10.0))
+        api.loop.run(api.client.transport.call(call.node, call.message, 10.0))
         assert api.store.table(TABLE).count("a") == 1
 
 

@@ -44,7 +44,7 @@ def test_prefilled_replicas_are_alike_and_serve_every_item_and_take_writes(short
             assert [(item.timestamp, item.value) for item in page.items] == [(when, v) for _, when, v in expected]
             assert page.version == 300
             assert await table.put(data.names[7], data.base + 1, b"late") == 301
-            report = await drive(verify_replicas(store.view.routing, settings=VerifySettings()), store.carrier)
+            report = await drive(verify_replicas(store.view.routing, settings=VerifySettings()), store.transport)
             assert report.ok
             assert report.timelines == 60
 

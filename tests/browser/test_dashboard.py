@@ -122,7 +122,7 @@ async def fill() -> None:
             now_us=now_us,
             settings=SinkSettings(min_block_bytes=0),
         )
-        report = await drive(script, store.carrier)
+        report = await drive(script, store.transport)
         assert report.rows, report.errors
 
 

@@ -14,7 +14,7 @@ from support import virtual_time
 from support.topologies import small_topology
 from timetier import AsyncStore
 from timetier.cluster.api.client.loop_thread import LoopThread
-from timetier.cluster.infra.carriers.base import CallError, Carrier, Then, begin_task
+from timetier.cluster.infra.transports.base import CallError, Then, Transport, begin_task
 from timetier.cluster.model.config.model import StorageConfig
 from timetier.cluster.model.config.tables import TableConfig
 from timetier.cluster.model.messages import Message
@@ -56,8 +56,8 @@ class InProcessSystem:
 
     async def connect(self, address: None = None, namespace: str = "") -> AsyncStore:
         """Return a store for the running loop, in place of one through Ray."""
-        carrier = _FromOtherLoop(self.cluster.network.carrier(f"client-{next(self._numbers)}"), self._loop)
-        return AsyncStore(carrier, self.cluster.topology, FixedSource(), settings=PATIENT)
+        transport = _FromOtherLoop(self.cluster.network.transport(f"client-{next(self._numbers)}"), self._loop)
+        return AsyncStore(transport, self.cluster.topology, FixedSource(), settings=PATIENT)
 
     def sink(self, purge: bool) -> dict[str, Any]:
         """Claim success, and do nothing."""
@@ -66,24 +66,24 @@ class InProcessSystem:
     def backup(self, folder: Path, name: str) -> None:
         async def take() -> None:
             async with await self.connect() as store:
-                await take_backup(store.view, store.carrier, Target.of(str(folder)), name)
+                await take_backup(store.view, store.transport, Target.of(str(folder)), name)
 
         asyncio.run(take())
 
 
 class _FromOtherLoop:
-    """A `Carrier` for any event loop, around one of the network in memory, which lives on the nodes' `loop`."""
+    """A `Transport` for any event loop, around one of the network in memory, which lives on the nodes' `loop`."""
 
-    def __init__(self, carrier: Carrier, loop: asyncio.AbstractEventLoop) -> None:
-        self._carrier = carrier
+    def __init__(self, transport: Transport, loop: asyncio.AbstractEventLoop) -> None:
+        self._transport = transport
         self._loop = loop
         self._answers: set[asyncio.Future[Message]] = set()
         self._is_closed = False
 
     async def call(self, node: str, message: Message, timeout_s: float) -> Message:
         if self._is_closed:
-            raise CallError("the carrier is closed", sent=False)
-        call = self._carrier.call(node, message, timeout_s)
+            raise CallError("the transport is closed", sent=False)
+        call = self._transport.call(node, message, timeout_s)
         answer = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call, self._loop))
         self._answers.add(answer)
         answer.add_done_callback(self._answers.discard)
@@ -93,7 +93,7 @@ class _FromOtherLoop:
         begin_task(self.call(node, message, timeout_s), then)
 
     def send(self, node: str, message: Message) -> bool:
-        self._loop.call_soon_threadsafe(self._carrier.send, node, message)
+        self._loop.call_soon_threadsafe(self._transport.send, node, message)
         return True
 
     def update(self, addresses: Mapping[str, Address]) -> None:
@@ -101,5 +101,5 @@ class _FromOtherLoop:
 
     async def close(self) -> None:
         self._is_closed = True
-        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._carrier.close(), self._loop))
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._transport.close(), self._loop))
         await asyncio.gather(*self._answers, return_exceptions=True)

@@ -279,7 +279,7 @@ def test_answers_of_a_cache_node_are_bounded_together_and_it_recovers(tmp_path: 
                 "cache-0-0",
                 0,
                 cluster.topology,
-                cluster.network.carrier("cache-0-0"),
+                cluster.network.transport("cache-0-0"),
                 budget_bytes=0,
                 page_items=64,
                 max_queued_bytes=5_000_000,

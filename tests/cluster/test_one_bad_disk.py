@@ -83,7 +83,7 @@ def test_the_first_write_of_a_new_client_to_a_long_timeline_outlasts_a_replica_t
         entries = StorageConfig().request_id_entries + 2
         for timestamp in range(entries):
             await tiers.table.put("alice", timestamp, b"earlier")
-        store = AsyncStore(network.carrier("newcomer"), topology, FixedSource(), settings=PATIENT)
+        store = AsyncStore(network.transport("newcomer"), topology, FixedSource(), settings=PATIENT)
         first, *_ = store.view.routing.storage_order(timeline_key(b"t", b"alice", topology.buckets))
         network.hold("newcomer", first)
         assert await store.table("t").put("alice", entries, b"later") == entries + 1
@@ -100,7 +100,7 @@ def test_a_write_outlasts_a_replica_that_hangs_while_the_whole_log_passes(tmp_pa
             assert node._life.replica is not None
             core = node._life.replica.core
             core.settings = dataclasses.replace(core.settings, log_keep_entries=4, request_id_entries=4)
-        store = AsyncStore(network.carrier("newcomer"), topology, FixedSource(), settings=PATIENT)
+        store = AsyncStore(network.transport("newcomer"), topology, FixedSource(), settings=PATIENT)
         first, *_ = store.view.routing.storage_order(timeline_key(b"t", b"alice", topology.buckets))
         network.hold("newcomer", first)
         late = asyncio.create_task(store.table("t").append("alice", b"late"))

@@ -185,7 +185,7 @@ class RestoredWorld(World):
             file_bytes=random.choice([1_000, 1 << 20]),
             calls=SinkSettings(call_timeout_s=1.0, back_off_s=0.05),
         )
-        arguments = store.view, store.carrier, self, self._backup.target, self._backup.manifest
+        arguments = store.view, store.transport, self, self._backup.target, self._backup.manifest
         if random.random() < INTERRUPTED_SHARE:
             steps, last_step = count(), random.randrange(self._backup.manifest.cold_file_count + 4)
 

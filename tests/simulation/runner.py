@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from timetier.cluster.access.catalog import table_changes
 from timetier.cluster.api.client.watches import subscriptions
-from timetier.cluster.infra.carriers import base as carriers
+from timetier.cluster.infra.transports import base as transports
 from timetier.cluster.model.keys import split_item_key, timeline_key
 from timetier.cluster.model.messages import Failure, failure
 from timetier.cluster.model.placement.cold_rebalancing import paused
@@ -163,12 +163,12 @@ def run_plan(
         if plan.shape.has_scanners:
             tighten_scans(patches, has_earlier=plan.shape.upgrades)
         if plan.shape.upgrades:
-            patches.setattr(earlier_release.module("infra.carriers.base"), "_begun", set())
+            patches.setattr(earlier_release.module("infra.transports.base"), "_begun", set())
             patches.setattr(
                 earlier_release.module("nodes.replica.state.journal").Journal, "_old_enough", Journal._old_enough
             )
         run = _Run(plan, outcome, verbose, first_only, only_check)
-        patches.setattr(carriers, "failure", run.failure)
+        patches.setattr(transports, "failure", run.failure)
         run.go()
         del run  # `_quiet` collects it; the next run would freeze it
     outcome.seconds = time.perf_counter() - began
@@ -599,7 +599,7 @@ def _own_registries(patches: pytest.MonkeyPatch) -> None:
 
     Those of crashed lives never end, and each of them would keep the whole simulated cluster in memory.
     """
-    patches.setattr(carriers, "_begun", set())
+    patches.setattr(transports, "_begun", set())
     patches.setattr(subscriptions, "_subscriptions_by_store", {})
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from timetier.cluster.errors import Corrupt, Unavailable
-from timetier.cluster.infra.carriers.base import CallError
+from timetier.cluster.infra.transports.base import CallError
 from timetier.cluster.model.blocks.block import checksum
 from timetier.cluster.model.messages import Message, Ping, Pong
 from timetier.cluster.nodes.cold.file_store import FileStore
@@ -119,7 +119,7 @@ def test_one_thread_does_one_thing_after_the_other() -> None:
 def ask(loop: SimLoop, network: SimNetwork, timeout_s: float = 1.0) -> tuple[Message | CallError, float]:
     async def call() -> Message | CallError:
         try:
-            return await network.carrier(life).call("server", Ping(), timeout_s)
+            return await network.transport(life).call("server", Ping(), timeout_s)
         except CallError as error:
             return error
 
@@ -166,8 +166,8 @@ def test_a_dead_server_refuses_and_a_doubled_one_way_frame_comes_twice() -> None
     network.weather = NetworkConditions(doubled=1.0)
     assert isinstance(ask(loop, network)[0], Pong)
     loop.run(lambda: False, 5.0)
-    assert len(answered) == 1  # as every carrier promises
-    assert network.carrier(new_life("client")).send("server", Ping())
+    assert len(answered) == 1  # as every transport promises
+    assert network.transport(new_life("client")).send("server", Ping())
     loop.run(lambda: False, 5.0)
     assert len(answered) == 3
     server.dead = True

@@ -1,6 +1,6 @@
 """A client, a cache node and three replicas on one loop, that do the same in every run.
 
-They are the real services, with RocksDB, and with the direct carrier over pairs of sockets. Clocks and random numbers
+They are the real services, with RocksDB, and with the direct transport over pairs of sockets. Clocks and random numbers
 are the test's, and once the replicas serve, their periodic work is stopped.
 """
 
@@ -24,10 +24,10 @@ from support.topologies import small_topology
 from timetier.cluster.api.client.store import AsyncStore
 from timetier.cluster.base.support import process_usage
 from timetier.cluster.base.support.counters import Counters
-from timetier.cluster.infra.carriers.connection import Cork, FrameConnection
-from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer
-from timetier.cluster.infra.carriers.framing import FrameParser
 from timetier.cluster.infra.folders.folder_identity import Identity, open_identity
+from timetier.cluster.infra.transports.connection import Cork, FrameConnection
+from timetier.cluster.infra.transports.direct import DirectServer, DirectTransport
+from timetier.cluster.infra.transports.framing import FrameParser
 from timetier.cluster.model.config.model import StorageConfig
 from timetier.cluster.model.messages import decode
 from timetier.cluster.model.placement.address import Address
@@ -123,7 +123,7 @@ class _Cluster:
             folder=identity.folder,
             identity=identity,
             topology=self._topology,
-            carrier=self._carrier(),
+            transport=self._transport(),
             config=StorageConfig(engine_cache_mb=8, engine_write_buffer_mb=16, version_cache_mb=1),
             counters=Counters(),
             seed=number,
@@ -139,10 +139,10 @@ class _Cluster:
 
     async def start_cache_node(self) -> None:
         options: dict[str, Any] = {"budget_bytes": 64 << 20, "clock": self._now_s, "wall_us": self._wall_us}
-        await self._serve(CACHE_NODE, CacheService(CACHE_NODE, 0, self._topology, self._carrier(), **options))
+        await self._serve(CACHE_NODE, CacheService(CACHE_NODE, 0, self._topology, self._transport(), **options))
 
     async def connect(self) -> AsyncStore:
-        store = AsyncStore(self._carrier(), self._topology, _SilentRouter(), random=Random(0))
+        store = AsyncStore(self._transport(), self._topology, _SilentRouter(), random=Random(0))
         store.view.wall_s = lambda: self._wall_us() / 1e6
         self._stack.push_async_callback(store.close)
         return store
@@ -155,11 +155,11 @@ class _Cluster:
         self._stack.push_async_callback(server.stop)
         self._network.listen(server)
 
-    def _carrier(self) -> DirectCarrier:
-        carrier = DirectCarrier(bytes.fromhex(self._topology.secret), host_id=_HOST)
-        self._stack.push_async_callback(carrier.close)
-        carrier.update(self._topology.addresses)
-        return carrier
+    def _transport(self) -> DirectTransport:
+        transport = DirectTransport(bytes.fromhex(self._topology.secret), host_id=_HOST)
+        self._stack.push_async_callback(transport.close)
+        transport.update(self._topology.addresses)
+        return transport
 
     def _now_s(self) -> float:
         """Not the loop's method itself, which would count: in production this clock is a function in C."""
@@ -178,7 +178,7 @@ class _SilentRouter:
 
 
 class _Network:
-    """Connects carriers with servers by pairs of sockets, and counts the messages that arrive.
+    """Connects transports with servers by pairs of sockets, and counts the messages that arrive.
 
     It delivers in rounds, between which all nodes finish their work: so the number of turns that one of them takes does
     not decide which messages share a step. Within a round, connections come in the order in which they were made. The

@@ -118,10 +118,10 @@ def test_the_first_call_beyond_the_margin_fails_in_each_path(counts: Table) -> N
 def test_one_more_message_or_operation_of_rocksdb_fails_in_each_path(counts: Table) -> None:
     def send_and_store(name: str, part: str, owner: Any) -> None:
         if part != REPLICAS:
-            carrier = owner.store.carrier if part == CLIENT else owner._speeds
-            assert carrier.send(STORAGE_NODES[0], Ping())
+            transport = owner.store.transport if part == CLIENT else owner._speeds
+            assert transport.send(STORAGE_NODES[0], Ping())
             return
-        assert owner._node.carrier.send(STORAGE_NODES[owner.number - 1], Ping())
+        assert owner._node.transport.send(STORAGE_NODES[owner.number - 1], Ping())
         database = owner._life.rocks._db
         for _ in range(OPERATIONS[name].items):
             database.get(NO_ROW)

@@ -14,8 +14,8 @@ from typing import NamedTuple
 from ...base.support.backoff import Backoff
 from ...base.support.majority import majority_of
 from ...errors import Unavailable
-from ...infra.carriers.base import Carrier
 from ...infra.scripting.view import View
+from ...infra.transports.base import Transport
 from ...model.messages import AwaitTableChanges, Message, Pong, Position
 from .table_changes import ChangesPage, positions_in
 
@@ -68,12 +68,12 @@ class ChangeWaits:
         self._view = view
         self._requests: dict[tuple[str, bytes, int], _Request] = {}  # by node, table and partitions
 
-    async def wait(self, carrier: Carrier, table: bytes, partitions: int, cursor: str, wait_s: float) -> None:
+    async def wait(self, transport: Transport, table: bytes, partitions: int, cursor: str, wait_s: float) -> None:
         """Return when something may have changed after a cursor, and after `wait_s` at the latest."""
         view, now = self._view, asyncio.get_running_loop().time
         positions, deadline = positions_in(view, table, cursor), now() + wait_s
         nodes = [node for node in positions if not view.is_suspect(node)]
-        waiting = [self._request(carrier, (node, table, partitions), positions[node]) for node in nodes]
+        waiting = [self._request(transport, (node, table, partitions), positions[node]) for node in nodes]
         # With fewer, a write could be accepted by none of those that wait.
         needed = len(positions) - (majority_of(view.routing.topology.storage_replicas) - 1)
         while waiting and now() < deadline:
@@ -84,7 +84,7 @@ class ChangeWaits:
                 return
             waiting = [one for one in waiting if one not in done]
 
-    def _request(self, carrier: Carrier, key: tuple[str, bytes, int], since: Position) -> asyncio.Future[bool]:
+    def _request(self, transport: Transport, key: tuple[str, bytes, int], since: Position) -> asyncio.Future[bool]:
         request = self._requests.get(key)
         if request is None or request.since > since:
             request = self._requests[key] = _Request(since, asyncio.get_running_loop().create_future())
@@ -92,7 +92,7 @@ class ChangeWaits:
             then = partial(self._answered, key, request)
             message = AwaitTableChanges(table, since, partitions, int(LONGEST_WAIT_S * 1_000))
             try:
-                carrier.begin(node, message, LONGEST_WAIT_S + _RESPONSE_S, then)
+                transport.begin(node, message, LONGEST_WAIT_S + _RESPONSE_S, then)
             except Exception as error:
                 then(error)
         return request.answered

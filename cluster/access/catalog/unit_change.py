@@ -10,13 +10,13 @@ import os
 from collections.abc import Awaitable, Callable, Sequence
 
 from ...errors import OutcomeUnknown, Rejected, Unavailable
-from ...infra.carriers.base import Carrier
 from ...infra.folders.folder_identity import Refused
 from ...infra.scripting.bucket_ownership import groups_in_use
 from ...infra.scripting.drive import drive
 from ...infra.scripting.effects import Script, Sleep, side_by_side
 from ...infra.scripting.replicas import M, Patience, Query
 from ...infra.scripting.view import View
+from ...infra.transports.base import Transport
 from ...model.keys import main_table
 from ...model.messages import AskTables, Message, PauseTables, Tables, TablesPaused
 
@@ -28,7 +28,7 @@ _PATIENCE = Patience(10.0, quiet_s=1.0)
 
 async def change_units(
     view: View,
-    carrier: Carrier,
+    transport: Transport,
     tables: Sequence[str],
     commit: Callable[[set[str]], Awaitable[int]],
     *,
@@ -46,19 +46,19 @@ async def change_units(
     pause, may_end = PauseTables(os.urandom(16), list(tables), PAUSE_S), True
     try:
         if not needs_all:
-            nodes = list(await drive(_answering(nodes, pause), carrier))
-        written = await drive(_pause(nodes, pause), carrier)
+            nodes = list(await drive(_answering(nodes, pause), transport))
+        written = await drive(_pause(nodes, pause), transport)
         try:
             epoch = await commit(written)
         except BaseException as error:
             may_end = isinstance(error, Rejected | Refused | Unavailable)  # else the unit may have changed
             raise
         may_end = False
-        await drive(_until_known(view, nodes, pause, epoch), carrier)
+        await drive(_until_known(view, nodes, pause, epoch), transport)
         may_end = True
     finally:
         if may_end:
-            await drive(_answering(nodes, PauseTables(pause.name, [], 0.0)), carrier)  # elsewhere it ends by itself
+            await drive(_answering(nodes, PauseTables(pause.name, [], 0.0)), transport)  # elsewhere it ends by itself
 
 
 def _answering(nodes: list[str], pause: PauseTables) -> Script[dict[str, TablesPaused]]:

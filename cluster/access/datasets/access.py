@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any, NamedTuple
 
-from ...infra.carriers.base import Carrier
 from ...infra.scripting.effects import Script
 from ...infra.scripting.view import View
+from ...infra.transports.base import Transport
 from ...model.placement.topology import TablePolicy
 
 RunOnLoop = Callable[[Coroutine[Any, Any, Any]], Any]
@@ -20,5 +20,5 @@ class TableAccess(NamedTuple):
     name: str
     policy: TablePolicy
     view: View
-    carrier: Carrier
+    transport: Transport
     list_timelines: Callable[..., Script[Any]]

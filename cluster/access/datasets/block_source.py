@@ -22,14 +22,14 @@ from typing import Any, TypeVar
 
 from ...base.support.backoff import pause_before_s
 from ...errors import Corrupt, InvalidRequest, Unavailable
-from ...infra.carriers.base import Carrier
-from ...infra.carriers.connection import host_id
 from ...infra.object_stores.cloud import open_store
 from ...infra.object_stores.store import STORE_REASON, file_key
 from ...infra.scripting.drive import drive
 from ...infra.scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ...infra.scripting.replicas import Patience, Query, ask_any
 from ...infra.scripting.view import View
+from ...infra.transports.base import Transport
+from ...infra.transports.connection import host_id
 from ...model.blocks.block import checksum
 from ...model.messages import AskFilePaths, BlockBytes, BlockRead, Failure, FilePaths, FilePiece, FileRead
 from ...model.placement.cold_placement import ObjectPrefix
@@ -56,17 +56,17 @@ class BlockSource:
     def __init__(
         self,
         view: View,
-        carrier: Carrier,
+        transport: Transport,
         run: Callable[[Coroutine[Any, Any, Any]], Any],
         table: bytes,
         *,
         host: str = "",
         opener: OpenStore = open_store,
     ) -> None:
-        """`run`: runs a coroutine on the loop of `view` and `carrier`, and waits for its result. `host`: identity of
+        """`run`: runs a coroutine on the loop of `view` and `transport`, and waits for its result. `host`: identity of
         this machine, "" to determine it. `opener`: of object stores."""
         self._view = view
-        self._carrier = carrier
+        self._transport = transport
         self._run = run
         self._table = table
         self._host = host or host_id()
@@ -91,7 +91,7 @@ class BlockSource:
         files = {blocks[at].file: blocks[at] for at in on_disks}
         unknown = [block for file, block in files.items() if file not in self._copies]
         if unknown:
-            self._remember(self._run(drive(self._find_local_copies(unknown), self._carrier)))
+            self._remember(self._run(drive(self._find_local_copies(unknown), self._transport)))
         found: list[bytes | None] = [None] * len(blocks)
         damaged: dict[int, str] = {}
         for at in on_disks:
@@ -107,7 +107,7 @@ class BlockSource:
         for start in range(0, len(wanted), MAX_PARALLEL_READS):
             part = wanted[start : start + MAX_PARALLEL_READS]
             script = self._fetch([blocks[at] for at in part], [damaged.get(at, "") for at in part])
-            for at, data in zip(part, self._run(drive(script, self._carrier)), strict=True):
+            for at, data in zip(part, self._run(drive(script, self._transport)), strict=True):
                 found[at] = data
         with self._lock:
             self.read_in_place += len(blocks) - len(wanted) - relayed
@@ -124,7 +124,7 @@ class BlockSource:
             if prefix not in self._direct:
                 self._direct[prefix] = DirectReads(prefix, self._opener)
         direct = self._run(self._direct[prefix].get(key, start, length))
-        data = self._run(drive(self._fetch_range(blocks[0], length), self._carrier)) if direct is None else direct
+        data = self._run(drive(self._fetch_range(blocks[0], length), self._transport)) if direct is None else direct
         parts = [(block, data[block.offset - start : block.offset - start + block.length]) for block in blocks]
         return [part if checksum(part) == block.crc else None for block, part in parts], direct is not None
 

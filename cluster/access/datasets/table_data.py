@@ -42,7 +42,7 @@ async def live_data_of(
 ) -> LiveData:
     """Find the live blocks of a table at an instant after the call. Raises InvalidRequest, Unavailable."""
     shape = DatasetColumns(table.policy, text=text, times=times)
-    fragments = await drive(live_blocks(table.view, table.name.encode(), settings), table.carrier)
+    fragments = await drive(live_blocks(table.view, table.name.encode(), settings), table.transport)
     return LiveData(table.name, fragments, shape)
 
 
@@ -61,6 +61,6 @@ async def dataset_of(
     """Create a dataset of the live rows of a table. Raises InvalidRequest, Unavailable."""
     data = await live_data_of(table, text=text, times=times, settings=settings)
     scan = TableScan(table, run, data.shape)
-    if bool(data.fragments) and await drive(_ever_had_large_values(table), table.carrier):
+    if bool(data.fragments) and await drive(_ever_had_large_values(table), table.transport):
         return TableDataset(ColdScan(scan, data.fragments))
     return open_dataset(data.table, data.fragments, data.shape, scan.source.read)

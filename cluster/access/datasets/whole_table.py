@@ -115,7 +115,7 @@ class TableScan:
         self._table = table
         self._run = run
         self.shape = shape
-        self.source = BlockSource(table.view, table.carrier, run, table.name.encode())
+        self.source = BlockSource(table.view, table.transport, run, table.name.encode())
         self._turn = 0  # the replica of a group that is asked first
 
     def batches(
@@ -215,7 +215,7 @@ class TableScan:
             listing = table.list_timelines(
                 name, b"", cursor, most or LISTED, only_versions=True, end_bucket=buckets.stop, only=selection.only
             )
-            found, cursor = self._run(drive(listing, table.carrier))
+            found, cursor = self._run(drive(listing, table.transport))
             floors = {one.timeline: one.version for one in found}
             yield _Listed(floors, list(floors), first, (bucket_of(cursor) if cursor else buckets.stop) - first)
 
@@ -228,7 +228,7 @@ class TableScan:
         while some := list(islice(left, count)):
             its_range = range(some[0], some[-1] + 1)
             try:
-                found = self._run(drive(read_overlays(table.view, self.name.encode(), some, settings), table.carrier))
+                found = self._run(drive(read_overlays(table.view, self.name.encode(), some, settings), table.transport))
             except Unavailable:  # replicas need not agree on the links for the other way
                 yield from self._by_timelines(selection, self._lists(selection, its_range), progress)
                 continue
@@ -295,7 +295,7 @@ class TableScan:
             if work.failures > MOVE_ATTEMPTS:
                 raise Unavailable(work.reason)
             asking = despite_moves(self._table.view, partial(self._ask, work, floors, written), MOVE_ATTEMPTS)
-            answer = self._run(drive(asking, self._table.carrier))
+            answer = self._run(drive(asking, self._table.transport))
         except Unavailable as error:
             what = f"bucket {bucket_of(work.timelines[0])} of table {main_table(self.name)!r}"
             raise Unavailable(f"can't read {what}: {error.message}", **error.fields) from None

@@ -87,13 +87,13 @@ def _probe(view: View, kind: Callable[[View, bytes], _Probe], group: int) -> Scr
     probe.group = group
     try:
         yield from probe.run()
-    except TimeTierError:  # of the carrier; calls that are sent tell their callers more than a refusal would
+    except TimeTierError:  # of the transport; calls that are sent tell their callers more than a refusal would
         return True
     return not probe.has_timed_out
 
 
 class GroupProber:
-    """Runs the probes of one client, until stopped. `run`: runs a script on its carrier."""
+    """Runs the probes of one client, until stopped. `run`: runs a script on its transport."""
 
     def __init__(self, view: View, run: Callable[[Script[None]], Coroutine[Any, Any, None]]) -> None:
         self._view = view

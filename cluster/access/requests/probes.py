@@ -6,17 +6,17 @@ import asyncio
 import contextlib
 
 from ...errors import TimeTierError
-from ...infra.carriers.base import CallError, Carrier
 from ...infra.scripting.view import View
+from ...infra.transports.base import CallError, Transport
 from ...model.messages import Message
 
 
 class Prober:
     """Probes the suspected nodes of one client, each when it is due, until stopped."""
 
-    def __init__(self, view: View, carrier: Carrier) -> None:
+    def __init__(self, view: View, transport: Transport) -> None:
         self._view = view
-        self._carrier = carrier
+        self._transport = transport
         self._task: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
         self._suspicion = view.suspicion
@@ -56,7 +56,7 @@ class Prober:
 
     async def _probe(self, node: str, message: Message) -> None:
         try:
-            await self._carrier.call(node, message, self._view.settings.attempt_timeout_s)
+            await self._transport.call(node, message, self._view.settings.attempt_timeout_s)
         except (CallError, TimeTierError):
             self._suspicion.suspect(node)
         else:

@@ -9,8 +9,8 @@ from typing import Protocol
 
 from ...base.support.backoff import doubled_s
 from ...errors import TimeTierError
-from ...infra.carriers.base import Carrier, use_secret
 from ...infra.scripting.view import View
+from ...infra.transports.base import Transport, use_secret
 from ...model.placement.topology import Topology
 
 POLL_S = 30.0
@@ -32,11 +32,11 @@ class TopologySource(Protocol):
 class TopologyPoller:
     """Keeps the topology of one client up to date until stopped. `last_error`: why the last poll failed, or ""."""
 
-    def __init__(self, source: TopologySource, view: View, carrier: Carrier) -> None:
+    def __init__(self, source: TopologySource, view: View, transport: Transport) -> None:
         self.last_error = ""
         self._source = source
         self._view = view
-        self._carrier = carrier
+        self._transport = transport
         self._wanted = asyncio.Event()
         view.on_stale = lambda: view.on_loop(self._wanted.set)
         self._task = asyncio.get_running_loop().create_task(self._poll())
@@ -59,8 +59,8 @@ class TopologyPoller:
             return False
         self._view.update(topology)
         if topology.secret != known.secret:  # it was rotated, or Ray has restarted
-            use_secret(self._carrier, topology.secret)
-        self._carrier.update(topology.addresses)
+            use_secret(self._transport, topology.secret)
+        self._transport.update(topology.addresses)
         return True
 
     async def _poll(self) -> None:

@@ -28,7 +28,7 @@ async def explain_from_nodes(
     """Like `explain`, without asking the Router for `next_sink`."""
     script = explain_with_parts(store.view, table, owner, at, item_id, now_us=int(store.view.wall_s() * 1e6))
     try:
-        found = await drive(script, store.carrier)
+        found = await drive(script, store.transport)
     except InvalidRequest as error:
         others = " and ".join(await _lookalikes(store, table, owner))
         if not others:
@@ -48,7 +48,7 @@ async def _lookalikes(store: TableStore, table: str, owner: bytes) -> list[str]:
     timelines = [timeline_of(table_bytes(table), name, store.buckets) for name in names]
     queries, view = ReadQueries(timelines, [b""] * len(names), [1] * len(names)), store.view
     try:  # as the cluster's own reads, or each of these names would count as a busy timeline
-        pages = await drive(read_pages(view, queries, view.settings.timeout_s, own=True, values=False), store.carrier)
+        pages = await drive(read_pages(view, queries, view.settings.timeout_s, own=True, values=False), store.transport)
     except TimeTierError:
         return []  # a hint is not worth an error
     return [escaped_owner(name) for name, items in zip(names, pages.items, strict=True) if items]

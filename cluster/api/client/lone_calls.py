@@ -2,8 +2,8 @@
 
 That saves two hand-overs between threads, a task, a lane and its timers. The coroutines and scripts are the usual ones
 (`support/callers.py`), and nothing here looks into a response. A round of a script goes over blocking connections
-(`carriers/blocking.py`). Once a node lacks one, is late or has gone, or the script pauses, the call moves to the event
-loop with the requests that it has sent. There it goes on as if it had begun there, so no request is sent twice.
+(`transports/blocking.py`). Once a node lacks one, is late or has gone, or the script pauses, the call moves to the
+event loop with the requests that it has sent. There it goes on as if it had begun there, so no request is sent twice.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ import msgspec
 
 from ...base.support.callers import Callers, Wait
 from ...base.support.event_loop import monotonic
-from ...infra.carriers.base import CallError, Carrier, Then
-from ...infra.carriers.blocking import BlockingConnection, BlockingConnections
-from ...infra.carriers.direct import DirectCarrier
-from ...infra.carriers.handshake import SPARE_CONNECTIONS
-from ...infra.carriers.layer import CarrierLayer
 from ...infra.scripting.drive import Begun, OnPingReply, drive
 from ...infra.scripting.effects import Call, CallFailed, Script, Sleep
 from ...infra.scripting.health.speed_watch import LATE_S, TICK_S, SpeedWatch
 from ...infra.scripting.view import View
+from ...infra.transports.base import CallError, Then, Transport
+from ...infra.transports.blocking import BlockingConnection, BlockingConnections
+from ...infra.transports.direct import DirectTransport
+from ...infra.transports.handshake import SPARE_CONNECTIONS
+from ...infra.transports.layer import TransportLayer
 from ...model.messages import Message
 from .loop_thread import call_soon
 
@@ -55,7 +55,7 @@ class LoneCalls:
     """The lone calls of one store. Needs a running event loop. `heard`: see `OnPingReply`."""
 
     def __init__(self, view: View, watch: SpeedWatch, callers: Callers, heard: OnPingReply) -> None:
-        self.connections = BlockingConnections(watch.below) if isinstance(watch.below, DirectCarrier) else None
+        self.connections = BlockingConnections(watch.below) if isinstance(watch.below, DirectTransport) else None
         self._view = view
         self._watch = watch
         self._callers = callers
@@ -64,9 +64,9 @@ class LoneCalls:
         self._moved: set[asyncio.Task[Any]] = set()
         self._noted_at: dict[str, float] = {}  # when `SpeedWatch` was last told of a call to each node
 
-    async def drive(self, script: Script[T], carrier: Carrier) -> T:
-        """Run a script that begins in a caller's thread. `carrier`: the store's."""
-        complete, answers = self._complete if carrier is self._watch else _never, None
+    async def drive(self, script: Script[T], transport: Transport) -> T:
+        """Run a script that begins in a caller's thread. `transport`: the store's."""
+        complete, answers = self._complete if transport is self._watch else _never, None
         while True:
             try:
                 this = _Round(script.send(answers), complete)
@@ -76,7 +76,7 @@ class LoneCalls:
             try:
                 await this
                 if (answers := this.answers) is None:
-                    return await self._take_over(script, this, carrier)
+                    return await self._take_over(script, this, transport)
             finally:
                 for one in this.sent:
                     if type(one) is BlockingConnection:
@@ -90,7 +90,7 @@ class LoneCalls:
             work()
 
     async def close(self) -> None:
-        """Close the connections, after the carrier, and let the calls that have moved end."""
+        """Close the connections, after the transport, and let the calls that have moved end."""
         if self.connections is not None:
             await self.connections.close()
         if self._moved:
@@ -134,7 +134,7 @@ class LoneCalls:
 
     # ------------------------------------------------------------ on the loop
 
-    async def _take_over(self, script: Script[T], this: _Round, carrier: Carrier) -> T:
+    async def _take_over(self, script: Script[T], this: _Round, transport: Transport) -> T:
         begun = Begun(this.effect)
         if this.began and self.connections is not None and not isinstance(this.effect, Sleep):
             if SPARE_CONNECTIONS.is_open(self._view.routing.topology.cluster_version):
@@ -142,18 +142,18 @@ class LoneCalls:
                     self.connections.note_miss(call.node)
             if this.sent:
                 begun = Begun(this.effect, min(monotonic() - this.began, WAIT_S))
-                carrier = _TakingOver(self._watch, self.connections, this.effect, this.sent, begun.waited_s)
+                transport = _TakingOver(self._watch, self.connections, this.effect, this.sent, begun.waited_s)
         task = asyncio.current_task()
         assert task is not None, "it has moved"
         self._moved.add(task)
         try:
-            return await drive(script, carrier, self._heard, begun=begun)
+            return await drive(script, transport, self._heard, begun=begun)
         finally:
             self._moved.discard(task)
 
 
-class _TakingOver(CarrierLayer):
-    """A carrier that only awaits those of the `calls` that were `sent`, and takes their connections out of there."""
+class _TakingOver(TransportLayer):
+    """A transport that only awaits those of the `calls` that were `sent`, and takes their connections out of there."""
 
     def __init__(
         self,
@@ -188,7 +188,7 @@ class _TakingOver(CarrierLayer):
         return await self._watch.call(node, message, timeout_s)
 
     async def close(self) -> None:
-        """Do nothing: the carrier below is the store's."""
+        """Do nothing: the transport below is the store's."""
 
 
 def _never(_: _Round) -> bool:

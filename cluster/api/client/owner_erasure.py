@@ -88,7 +88,7 @@ async def plan_erasure(
     for table in tables:
         # With a misspelt name, the erasure would succeed and leave the data.
         if deleted is None and table not in found and table not in opened:
-            await drive(require_table(store.view, table), store.carrier)
+            await drive(require_table(store.view, table), store.transport)
     kept = {table: items for table, items in found.items() if table not in tables and items != 0}
     return Erasure({table: items for table, items in found.items() if table in tables}, kept)
 
@@ -96,7 +96,7 @@ async def plan_erasure(
 async def _count_items(store: TableStore, owner: bytes, deleted: Mapping[str, int]) -> dict[str, int | None]:
     """Count the owner's items by table, except where its timeline is still at the version in `deleted`."""
     found: dict[str, int | None] = {}
-    for table, version in (await drive(tables_of_owner(store.view, owner), store.carrier)).items():
+    for table, version in (await drive(tables_of_owner(store.view, owner), store.transport)).items():
         if version != deleted.get(table):
             span = TimelineSpan(timeline_key(table.encode(), owner, store.buckets), b"", b"")
             is_configured = store.view.routing.topology.policy(table) is not None
@@ -119,13 +119,13 @@ async def delete_owner(
     """
     versions = {name: await store.write_one(wipe_request(name.encode(), store.buckets, owner, None)) for name in tables}
     recalling = recall_work(store.view, owner, versions, of_all_tables=chosen is None)
-    recalls = await drive(recalling, store.carrier) if versions else []
+    recalls = await drive(recalling, store.transport) if versions else []
     mark = store.view.random.randbytes(8)
     ids = {ErasureId(digest_of(owner), table, mark): 0 for table in chosen or [EVERY_TABLE]}
-    await drive(put_records(store.view, rows_of_ids(ids)), store.carrier)
+    await drive(put_records(store.view, rows_of_ids(ids)), store.transport)
     if recalls:
         on_wait(max(end_s for recall in recalls for end_s in recall.ends_s.values()) - store.view.now())
-        await drive(await_recalls(store.view, recalls), store.carrier)
+        await drive(await_recalls(store.view, recalls), store.transport)
     return versions
 
 

@@ -53,11 +53,11 @@ from ...base.support.callers import Callers
 from ...base.support.public_names import public
 from ...base.support.shared_timer import SharedTimer
 from ...errors import BadValue, Corrupt, InvalidRequest, TimeTierError, Unavailable, with_results
-from ...infra.carriers.base import Carrier
 from ...infra.scripting.drive import drive
 from ...infra.scripting.effects import CallFailed, Script
 from ...infra.scripting.health.speed_watch import SpeedWatch
 from ...infra.scripting.view import ClientSettings, View
+from ...infra.transports.base import Transport
 from ...model.keys import Identifier, bucket_of, buckets_of, owner_bytes, table_bytes
 from ...model.messages import Failure, Message, SpanPart, Status
 from ...model.placement.topology import Topology
@@ -114,14 +114,14 @@ class AsyncStore(TableStore):
 
     def __init__(
         self,
-        carrier: Carrier,
+        transport: Transport,
         topology: Topology,
         source: TopologySource,
         *,
         settings: ClientSettings | None = None,
         random: Random | None = None,
     ) -> None:
-        """Needs a running event loop. Later topologies are fetched from `source`; the store closes `carrier`.
+        """Needs a running event loop. Later topologies are fetched from `source`; the store closes `transport`.
 
         `random`: generates the client's request ids, so no two clients may share a seed; None for a new generator.
         """
@@ -129,13 +129,13 @@ class AsyncStore(TableStore):
         self._view = view = View(
             topology, now=loop.time, random=random or Random(), settings=settings, wall_s=time.time
         )
-        self.carrier = watch = SpeedWatch(carrier, view.suspicion, lambda: view.routing.topology, loop.time)
+        self.transport = watch = SpeedWatch(transport, view.suspicion, lambda: view.routing.topology, loop.time)
         self._callers = callers = Callers.of(loop)
-        from .lone_calls import LoneCalls  # it needs the direct carrier, whose libraries `timetier-client` lacks
+        from .lone_calls import LoneCalls  # it needs the direct transport, whose libraries `timetier-client` lacks
 
         self._lone = LoneCalls(view, watch, callers, self._note_ping)
         view.on_loop = self._lone.on_loop
-        carrier.update(topology.addresses)
+        transport.update(topology.addresses)
         settings = self.view.settings
         limits = LaneLimits(
             batch_items=settings.batch_items,
@@ -162,8 +162,8 @@ class AsyncStore(TableStore):
         self._deferred_items: Lanes[ReadQueries, ItemResults]
         self._deferred_pages = lanes(partial(self._batch, read_pages), _query_bytes, limits, shape=PAGE_SHAPE)
         self._deferred_items = lanes(partial(self._batch, read_items), _query_bytes, limits, shape=ITEM_SHAPE)
-        self._topology_poller = TopologyPoller(source, self.view, carrier)
-        self._prober = Prober(self.view, carrier)
+        self._topology_poller = TopologyPoller(source, self.view, transport)
+        self._prober = Prober(self.view, transport)
         self._group_prober = GroupProber(view, self._drive)
         self._loop = loop
         self._read_slots = asyncio.Semaphore(_READS_IN_FLIGHT)
@@ -183,13 +183,13 @@ class AsyncStore(TableStore):
         return self._view
 
     @property
-    def carrier(self) -> Carrier:
+    def transport(self) -> Transport:
         check_loop(self._loop)
-        return self._carrier
+        return self._transport
 
-    @carrier.setter
-    def carrier(self, carrier: Carrier) -> None:
-        self._carrier = carrier
+    @transport.setter
+    def transport(self, transport: Transport) -> None:
+        self._transport = transport
 
     @overload
     def table(self, name: str, *, values: Literal["bytes"] = ..., bad_values: Literal["raise"] = ...) -> AsyncTable: ...
@@ -296,7 +296,7 @@ class AsyncStore(TableStore):
     async def status(self, *, timeout_s: float = 2.0) -> dict[str, Any]:
         self._check_open()
         topology = self.view.routing.topology
-        answers = await drive(query_status(topology.node_names(), timeout_s), self.carrier)
+        answers = await drive(query_status(topology.node_names(), timeout_s), self.transport)
         return {
             "cluster_id": topology.cluster_id,
             "namespace": topology.namespace,
@@ -345,7 +345,7 @@ class AsyncStore(TableStore):
         for task in checks:
             task.cancel()
         await asyncio.gather(*checks, return_exceptions=True)
-        await self.carrier.close()
+        await self.transport.close()
         await self._lone.close()
         for lanes in (self._writes, self._pages, self._items, self._spans, self._deferred_pages, self._deferred_items):
             await lanes.close()
@@ -539,7 +539,9 @@ class AsyncStore(TableStore):
 
     async def await_changes(self, table: bytes, shares: int | None, cursor: str, wait_s: float) -> None:
         """See `ChangeWaits.wait`."""
-        await self._change_waits.wait(self.carrier, table, ALL_PARTITIONS if shares is None else shares, cursor, wait_s)
+        await self._change_waits.wait(
+            self.transport, table, ALL_PARTITIONS if shares is None else shares, cursor, wait_s
+        )
 
     def group_calls(self, table: str, group: str) -> GroupCalls:
         self._check_open()
@@ -595,8 +597,8 @@ class AsyncStore(TableStore):
 
     def _drive(self, script: Script[T]) -> Coroutine[Any, Any, T]:
         if self._callers.threads and self._callers.is_caller():
-            return self._lone.drive(script, self._carrier)
-        return drive(script, self.carrier, self._note_ping)
+            return self._lone.drive(script, self._transport)
+        return drive(script, self.transport, self._note_ping)
 
     def _note_ping(self, took_s: float) -> None:
         """Record the response time of a ping, so that later calls wait longer while pings are slow."""
@@ -628,7 +630,7 @@ class AsyncStore(TableStore):
 
     async def _warn_of_similar(self, name: str) -> None:
         try:
-            similar = await drive(similar_to_new_table(self.view, name), self.carrier)
+            similar = await drive(similar_to_new_table(self.view, name), self.transport)
         except TimeTierError:
             return  # a hint is not worth an error
         if similar:
@@ -657,8 +659,8 @@ class AsyncStore(TableStore):
     ) -> Awaitable[Any]:
         batch = script(self._view, requests, timeout_s)
         if asyncio._get_running_loop() is not self._loop:  # a lone call has passed by the lane
-            return self._lone.drive(batch, self._carrier)
-        return drive(batch, self._carrier, partial(self._on_ping_reply, on_reply), self._timer)
+            return self._lone.drive(batch, self._transport)
+        return drive(batch, self._transport, partial(self._on_ping_reply, on_reply), self._timer)
 
 
 def _first_error(errors: dict[int, TimeTierError], count: int, found: Callable[[], Sequence[Any]]) -> TimeTierError:

@@ -27,8 +27,8 @@ from ...access.requests.reads_and_writes import WriteRequest
 from ...access.requests.table_unit import TablePolicies
 from ...access.requests.time_limits import Limit
 from ...errors import InvalidRequest, TimeTierError
-from ...infra.carriers.base import Carrier
 from ...infra.scripting.view import View
+from ...infra.transports.base import Transport
 from ...model.keys import Identifier
 from ...model.timelines.packed_items import Item
 from . import feeds
@@ -395,7 +395,7 @@ class TableStore(Protocol):
 
     @property
     @abstractmethod
-    def carrier(self) -> Carrier:
+    def transport(self) -> Transport:
         """What carries the messages. Raises InvalidRequest on another event loop than the store's."""
 
     @abstractmethod

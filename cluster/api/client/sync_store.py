@@ -562,7 +562,7 @@ def run_script(store: Store, script: Callable[[View], Script[T]]) -> T:
     """Run a script against the nodes of a store that talks to them."""
 
     async def run() -> T:
-        return await drive(script(store._store.view), store._store.carrier)
+        return await drive(script(store._store.view), store._store.transport)
 
     return store.run(run())
 

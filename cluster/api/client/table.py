@@ -1033,7 +1033,7 @@ def access_to(table: AsyncTable[Any]) -> TableAccess:
     """Return what datasets need of a table."""
     view = table.store.view
     listing = partial(list_timelines, view)
-    return TableAccess(table.name, table.policy, view, table.store.carrier, listing)
+    return TableAccess(table.name, table.policy, view, table.store.transport, listing)
 
 
 def dataset_of_table(table: AsyncTable[Any], run: Callable[..., Any], *, text: bool, times: bool) -> ds.Dataset:

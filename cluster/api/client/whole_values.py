@@ -75,7 +75,7 @@ def are_small(requests: Sequence[WriteRequest]) -> bool:
 
 
 class WholeValues:
-    """The large values of one store. `run`: runs a script on its carrier. Needs a running event loop.
+    """The large values of one store. `run`: runs a script on its transport. Needs a running event loop.
 
     A method that joins a page returns None if even its first item has changed since: the caller reads it again. That
     takes a run of the collector between the two reads, so writers alone can't keep a reader from its result.

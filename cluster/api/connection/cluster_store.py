@@ -15,11 +15,11 @@ from ...base.status.router import RouterStatus
 from ...base.status.sink_runs import SinkRun, SinkStatus
 from ...base.support import formatting
 from ...errors import ConfigError, TimeTierError
-from ...infra.carriers.base import Carrier
-from ...infra.carriers.direct import DirectCarrier
-from ...infra.carriers.tls import client_tls
 from ...infra.scripting.shares import Connection, Runner
 from ...infra.scripting.view import settings_of
+from ...infra.transports.base import Transport
+from ...infra.transports.direct import DirectTransport
+from ...infra.transports.tls import client_tls
 from ...model.config.model import Config, SinkConfig
 from ...model.placement.topology import Topology
 from ...model.placement.topology_codec import decode_topology
@@ -64,11 +64,11 @@ class ClusterStore(AsyncStore):
     is_in_ray = False
     own_gateway: GatewayAccess | None = None  # of a temporary cluster
 
-    def __init__(self, carrier: Carrier, topology: Topology, stub: RouterCalls, config: Config) -> None:
+    def __init__(self, transport: Transport, topology: Topology, stub: RouterCalls, config: Config) -> None:
         source = RouterSource(stub, topology, self._reconfigure)
-        super().__init__(carrier, topology, source, settings=settings_of(config.client))
+        super().__init__(transport, topology, source, settings=settings_of(config.client))
         self.config = config
-        self._direct = carrier if isinstance(carrier, DirectCarrier) else None
+        self._direct = transport if isinstance(transport, DirectTransport) else None
         self._stub = stub
         self._issuing = asyncio.Semaphore(_ISSUING_AT_ONCE)
 
@@ -117,7 +117,7 @@ class ClusterStore(AsyncStore):
             return int(await self.router_call("set_table", name, changes, may_change_unit))
 
         await self.refresh_topology()
-        await change_units(self.view, self.carrier, [name] if has_other_unit else [], commit)
+        await change_units(self.view, self.transport, [name] if has_other_unit else [], commit)
 
     async def _unset_policy(self, name: str, *, keep_unit: bool) -> None:
         await self.router_call("unset_table", name, keep_unit)
@@ -131,7 +131,7 @@ class ClusterStore(AsyncStore):
 
     async def runner(self, note: Callable[[str], None]) -> Runner:
         """Return what does the shares of a job. `note`: gets lines for the operator."""
-        return Runner(Connection(self.view, self.carrier))
+        return Runner(Connection(self.view, self.transport))
 
     async def refresh_topology(self) -> None:
         """Take the Router's current topology at once. Raises Unavailable."""

@@ -22,7 +22,7 @@ import msgspec
 from ...base.support.durable_file import write_durably
 from ...base.support.own_folder import OwnFolder
 from ...errors import ConfigError
-from ...infra.carriers.connection import host_id
+from ...infra.transports.connection import host_id
 from .local_stores import process_state
 
 _CLAIM_FILES = "local-store.*.claim"

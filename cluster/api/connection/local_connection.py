@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, Self, TypeVar
 
 from ...errors import InvalidRequest, TimeTierError, Unavailable
-from ...infra.carriers.direct import DirectCarrier, host_id
 from ...infra.scripting.effects import Script
+from ...infra.transports.direct import DirectTransport, host_id
 from ...model.config.model import Config
 from ...model.placement.topology import Topology
 from ...model.placement.topology_codec import decode_topology
@@ -56,9 +56,9 @@ class LocalClient(ClusterStore):
     def of(cls, greeting: Greeting) -> Self:
         """Return a client on the running event loop."""
         stub, config, topology, temporary = greeting
-        carrier = DirectCarrier(bytes.fromhex(topology.secret), host_id=host_id())
-        client = cls(carrier, topology, stub, config)
-        client.greeting, carrier.before_connect = greeting, client._catch_up
+        transport = DirectTransport(bytes.fromhex(topology.secret), host_id=host_id())
+        client = cls(transport, topology, stub, config)
+        client.greeting, transport.before_connect = greeting, client._catch_up
         client.view.remark_on_silence = stub.remark_on_host
         if temporary is not None:
             client.use_clock(lambda: time.time() + temporary.read().ahead_s)

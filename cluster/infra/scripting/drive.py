@@ -1,4 +1,4 @@
-"""Runs scripts (see `effects.py`) under asyncio, over a carrier."""
+"""Runs scripts (see `effects.py`) under asyncio, over a transport."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import msgspec
 from ...base.support.shared_timer import SharedTimer
 from ...errors import InvalidRequest
 from ...model.messages import Message, Ping, Pong
-from ..carriers.base import CallError, Carrier, is_at_work
+from ..transports.base import CallError, Transport, is_at_work
 from .effects import Call, CallFailed, Script, Sleep
 
 T = TypeVar("T")
@@ -51,7 +51,7 @@ class ScriptRun(msgspec.Struct, Generic[T], eq=False):
     """
 
     _script: Script[T]
-    _carrier: Carrier
+    _transport: Transport
     _done: Callable[[ScriptRun[T]], None]
     _heard: OnPingReply | None = None
     _shared: SharedTimer | None = None
@@ -129,7 +129,7 @@ class ScriptRun(msgspec.Struct, Generic[T], eq=False):
         self._results = results
         self._calls = calls
         self._left = len(calls) + 1
-        begin = self._carrier.begin
+        begin = self._transport.begin
         quiet_s = math.inf
         for index, call in enumerate(calls):
             then = partial(self._answered, results, index, call)
@@ -204,7 +204,7 @@ class ScriptRun(msgspec.Struct, Generic[T], eq=False):
 
         def give_up() -> None:
             if results is self._results and results[index] is None:
-                if is_at_work(self._carrier, call.node):  # an overloaded machine: a retry would add to its load
+                if is_at_work(self._transport, call.node):  # an overloaded machine: a retry would add to its load
                     keep_waiting()
                     return
                 reason = f"{call.node} did not answer a ping"
@@ -223,7 +223,7 @@ class ScriptRun(msgspec.Struct, Generic[T], eq=False):
 
         limit = loop.call_later(call.silence_s, give_up)
         self._ping_timers.append(limit)
-        self._carrier.begin(call.node, Ping(), _LATE * call.silence_s, then)
+        self._transport.begin(call.node, Ping(), _LATE * call.silence_s, then)
 
     def _cancel_pings(self) -> None:
         if self._shared is not None:
@@ -277,12 +277,12 @@ def run_from_thread(
 
 async def drive(
     script: Script[T],
-    carrier: Carrier,
+    transport: Transport,
     heard: OnPingReply | None = None,
     timer: SharedTimer | None = None,
     begun: Begun | None = None,
 ) -> T:
-    """Run a script whose calls go over `carrier` and return its result. Cancelling the driver closes the script.
+    """Run a script whose calls go over `transport` and return its result. Cancelling the driver closes the script.
 
     `heard`: see `OnPingReply`. `timer`: makes a short script cheaper. `begun`: see `Begun`.
     """
@@ -292,7 +292,7 @@ async def drive(
         if not future.done():
             future.set_result(None)
 
-    running = ScriptRun(script, carrier, done, heard, timer)
+    running = ScriptRun(script, transport, done, heard, timer)
     if begun is None:
         running.start()
     else:

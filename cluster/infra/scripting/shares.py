@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from ...errors import Unavailable
-from ..carriers.base import Carrier
+from ..transports.base import Transport
 from .view import View
 
 T = TypeVar("T")
@@ -32,7 +32,7 @@ class Connection(NamedTuple):
     """How a process reaches the nodes."""
 
     view: View
-    carrier: Carrier
+    transport: Transport
 
 
 async def _discard(_: Any) -> None:
@@ -63,9 +63,9 @@ class Site:
         return self.connection.view
 
     @property
-    def carrier(self) -> Carrier:
+    def transport(self) -> Transport:
         assert self.connection is not None, "only a job that needs no cluster has no connection"
-        return self.connection.carrier
+        return self.connection.transport
 
 
 @dataclass(frozen=True, slots=True)

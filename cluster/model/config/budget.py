@@ -28,7 +28,7 @@ CONNECTION_KB, TLS_CONNECTION_KB = 12, 64  # see benchmarks/connections.py
 TIMELINE_BYTES = 800
 ID_BYTES = 200
 IDS_PER_TIMELINE = 8  # average number of request ids in memory, per timeline in memory
-CARRIER_QUEUE_MB = 64  # limit of the send queue for one node
+TRANSPORT_QUEUE_MB = 64  # limit of the send queue for one node
 COLD_REPLIES_MB = 256
 COLD_WRITES_MB = 128
 COLD_PIECE_MB = 32
@@ -56,7 +56,7 @@ def queued_mb(tier: str, config: Config) -> int:
 
 def sends_mb(tier: str, config: Config) -> int:
     """Return the limit, in MiB, of the send queue for one other node."""
-    return min(config.storage.max_queued_mb, CARRIER_QUEUE_MB) if tier == "storage" else CARRIER_QUEUE_MB
+    return min(config.storage.max_queued_mb, TRANSPORT_QUEUE_MB) if tier == "storage" else TRANSPORT_QUEUE_MB
 
 
 def budget_mb(tier: str, config: Config) -> int:

@@ -1,6 +1,6 @@
 """The messages that nodes exchange, and their codec.
 
-One schema (`msgspec` structs, tagged, as MessagePack arrays) serves all carriers. Batches are columns: variable
+One schema (`msgspec` structs, tagged, as MessagePack arrays) serves all transports. Batches are columns: variable
 length fields are lists of bytes, fixed ones are packed little-endian arrays (`pack_i64` and others). Decoding
 checks the schema, so a frame either is a message or raises `ProtocolError`; nothing is ever unpickled.
 
@@ -49,7 +49,7 @@ from .readers import *
 from .rebalancing import *
 from .sink import *
 
-MAX_FRAME_BYTES = 64 << 20  # largest frame that a carrier accepts; batches stay far below it
+MAX_FRAME_BYTES = 64 << 20  # largest frame that a transport accepts; batches stay far below it
 
 
 _encoder = msgspec.msgpack.Encoder()

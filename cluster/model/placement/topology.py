@@ -89,7 +89,7 @@ class Topology(msgspec.Struct, frozen=True):
     Nodes are named `storage-G-R`, `cache-G-N` and `cold-G-R`, for group G and replica R or number N.
 
     - `default_table`: the policy of tables that are not in `tables`, or None if no other tables are allowed.
-    - `secret`: the shared secret, in hex, for the direct carrier's challenge-response authentication.
+    - `secret`: the shared secret, in hex, for the direct transport's challenge-response authentication.
     - `other_secret`: a second secret that nodes accept during a rotation.
     - `seed`: see `digest_seed`.
     - `config`: the configuration that nodes apply when they start. See `Config.for_nodes`.

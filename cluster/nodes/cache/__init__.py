@@ -7,6 +7,6 @@ Start with `service.py`, which receives the messages. A read then takes one of t
 - *Miss.* `read_scheduler.py` batches it in a lane (`read_lanes.py`) and runs a strong read (`reader/`).
 
 `client_reads.py`, `feeds.py` and `spans.py` have the four kinds of requests; `piece_fetches.py` gets what a feed lacks
-before its proof. `shared_block_reads.py` and `liveness.py` wrap the carrier to other nodes. `read_stats.py` and
+before its proof. `shared_block_reads.py` and `liveness.py` wrap the transport to other nodes. `read_stats.py` and
 `read_ages.py` count items by age. Imports run from here to `reader/` and `disk/`, and from there to `pages/`.
 """

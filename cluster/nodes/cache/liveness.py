@@ -8,30 +8,30 @@ from __future__ import annotations
 
 from functools import partial
 
-from ...infra.carriers.base import Carrier, Then
-from ...infra.carriers.layer import CarrierLayer
+from ...infra.transports.base import Then, Transport
+from ...infra.transports.layer import TransportLayer
 from ...model.messages import Message, Ping, Pong
 from .reader.read_timeouts import ReadTimeouts
 
 _PONG = Pong()
 
 
-class LivenessCarrier(CarrierLayer):
-    """A carrier on which any response of a node also answers a `Ping` to it.
+class LivenessTransport(TransportLayer):
+    """A transport on which any response of a node also answers a `Ping` to it.
 
     It reports response times to `timeouts`.
     """
 
-    def __init__(self, carrier: Carrier, timeouts: ReadTimeouts) -> None:
-        super().__init__(carrier)
+    def __init__(self, transport: Transport, timeouts: ReadTimeouts) -> None:
+        super().__init__(transport)
         self._timeouts = timeouts
         self._now = timeouts.clock
         self._pinged: set[str] = set()  # nodes with an outstanding ping
         self._waiting: dict[str, list[Then]] = {}  # by node, callbacks that wait for the ping
 
     async def call(self, node: str, message: Message, timeout_s: float) -> Message:
-        """Pass the call on to the carrier below."""
-        return await self._carrier.call(node, message, timeout_s)
+        """Pass the call on to the transport below."""
+        return await self._transport.call(node, message, timeout_s)
 
     def begin(self, node: str, message: Message, timeout_s: float, then: Then) -> None:
         """Start a `call`."""
@@ -39,7 +39,7 @@ class LivenessCarrier(CarrierLayer):
             self._ping(node, message, timeout_s, then)
             return
         began = self._now()
-        self._carrier.begin(node, message, timeout_s, partial(self._on_response, node, began, then))
+        self._transport.begin(node, message, timeout_s, partial(self._on_response, node, began, then))
 
     def _ping(self, node: str, message: Ping, timeout_s: float, then: Then) -> None:
         """Ping a node; concurrent pings to it share the response."""
@@ -50,7 +50,7 @@ class LivenessCarrier(CarrierLayer):
         if node not in self._pinged:
             self._pinged.add(node)
             began = self._now()
-            self._carrier.begin(node, message, timeout_s, partial(self._on_pong, node, began))
+            self._transport.begin(node, message, timeout_s, partial(self._on_pong, node, began))
 
     def _on_pong(self, node: str, began: float, outcome: Message | Exception) -> None:
         self._pinged.discard(node)
@@ -77,4 +77,4 @@ class LivenessCarrier(CarrierLayer):
                 then(_PONG)
 
     async def close(self) -> None:
-        """Do nothing: the carrier below belongs to its creator."""
+        """Do nothing: the transport below belongs to its creator."""

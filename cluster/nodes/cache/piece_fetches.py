@@ -15,8 +15,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from ...base.support.shared_timer import SharedTimer
-from ...infra.carriers.base import Carrier, Reply, still_wanted
 from ...infra.scripting.drive import ScriptRun
+from ...infra.transports.base import Reply, Transport, still_wanted
 from ...model.messages import MAX_PIECES, MAX_PIECES_BYTES, Message
 from .feeds import FeedRead
 from .pages.labels import MAX_REPLICAS
@@ -71,11 +71,13 @@ class _Fetch:
 class PieceFetches:
     """The fetches of one node. `waiting`: the number of timelines in the feeds that wait for any."""
 
-    def __init__(self, reader: StrongReader, scheduler: ReadScheduler, carrier: Carrier, timer: SharedTimer) -> None:
+    def __init__(
+        self, reader: StrongReader, scheduler: ReadScheduler, transport: Transport, timer: SharedTimer
+    ) -> None:
         self.waiting = 0
         self._reader = reader
         self._scheduler = scheduler
-        self._carrier = carrier
+        self._transport = transport
         self._timer = timer
         self._by_place: dict[Place, _Fetch] = {}
         self._queue: deque[_Fetch] = deque()
@@ -145,7 +147,7 @@ class PieceFetches:
 
     def _start(self, fetch: _Fetch, left_s: float) -> None:
         script = self._reader.pieces.read(fetch.query, left_s, will_stay=self._reader.cache.has_room)
-        running = ScriptRun(script, self._carrier, self._on_done, None, self._timer)
+        running = ScriptRun(script, self._transport, self._on_done, None, self._timer)
         self._running[running] = fetch
         running.start()
 

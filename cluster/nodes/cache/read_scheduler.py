@@ -16,8 +16,8 @@ from operator import attrgetter
 from ...base.support.admission import overloaded
 from ...base.support.shared_timer import SharedTimer
 from ...errors import TimeTierError, Unavailable
-from ...infra.carriers.base import Reply
 from ...infra.scripting.drive import ScriptRun
+from ...infra.transports.base import Reply
 from .lookups import MAX_ANSWER_BYTES, answer_bytes
 from .read_lanes import ReadLane, ReadLimits
 from .reader.requests import Read, ReadJob, StepResult
@@ -40,7 +40,7 @@ class ReadScheduler:
         self,
         name: str,
         reader: StrongReader,
-        carrier: SharedBlockReads,
+        transport: SharedBlockReads,
         timer: SharedTimer,
         limits: ReadLimits,
         max_queued_bytes: int,
@@ -53,7 +53,7 @@ class ReadScheduler:
         self.open = 0
         self.answer_bytes = 0
         self._reader = reader
-        self._carrier = carrier
+        self._transport = transport
         self._timer = timer
         self._limits = limits
         self._max_queued_bytes = max_queued_bytes
@@ -232,7 +232,7 @@ class ReadScheduler:
                 self._on_script_error(job.reads, error)
             then()
 
-        script = ScriptRun(job.script, self._carrier, done, None, self._timer)
+        script = ScriptRun(job.script, self._transport, done, None, self._timer)
         running[script] = job
         script.start()
 

@@ -22,9 +22,9 @@ from ...base.support.admission import overloaded
 from ...base.support.counters import Counters
 from ...base.support.shared_timer import SharedTimer
 from ...errors import InvalidRequest, Unavailable
-from ...infra.carriers.base import Carrier, Reply, call_fast_path, still_wanted
 from ...infra.scripting.drive import ScriptRun
 from ...infra.scripting.health.speed_watch import SpeedWatch
+from ...infra.transports.base import Reply, Transport, call_fast_path, still_wanted
 from ...model.blocks.block import DecodedBlock
 from ...model.blocks.block_cache import BlockCache
 from ...model.config import defaults
@@ -54,7 +54,7 @@ from ...model.placement.topology import TablePolicy, Topology
 from .client_reads import ClientRead, ItemsRead, PagesRead, checked_count
 from .disk.disk_cache import DiskCache, DiskSettings, Loaded
 from .feeds import FeedRead
-from .liveness import LivenessCarrier
+from .liveness import LivenessTransport
 from .lookups import Lookup
 from .pages.page import CachedPage
 from .pages.page_cache import PageCache
@@ -91,7 +91,7 @@ class CacheService:
         name: str,
         group: int,
         topology: Topology,
-        carrier: Carrier,
+        transport: Transport,
         *,
         budget_bytes: int,
         page_items: int = defaults.CACHE_PAGE_ITEMS,
@@ -136,9 +136,9 @@ class CacheService:
         self._stats = ReadStats(self._cache, self._policy, clock=clock, wall_us=wall_us, random=random.Random(seed))
         self._limits = limits or ReadLimits()
         self._timer = SharedTimer()
-        self._speeds = SpeedWatch(carrier, self._reader.suspicion, lambda: self._topology, clock)
-        self._liveness = LivenessCarrier(self._speeds, self._reader.timeouts)
-        self._carrier = SharedBlockReads(
+        self._speeds = SpeedWatch(transport, self._reader.suspicion, lambda: self._topology, clock)
+        self._liveness = LivenessTransport(self._speeds, self._reader.timeouts)
+        self._transport = SharedBlockReads(
             self._liveness,
             max_reads=self._limits.block_reads,
             counters=self.counters,
@@ -150,7 +150,7 @@ class CacheService:
         self._serving = True
         self._proofs = self._proof_lane()
         self._scheduler = ReadScheduler(
-            name, self._reader, self._carrier, self._timer, self._limits, max_queued_bytes, clock, self._update_gauges
+            name, self._reader, self._transport, self._timer, self._limits, max_queued_bytes, clock, self._update_gauges
         )
         self._pieces = PieceFetches(self._reader, self._scheduler, self._liveness, self._timer)
 
@@ -246,7 +246,7 @@ class CacheService:
         self._repaired.stop()
         if self._disk is not None:
             self._disk.stop()
-        await self._carrier.close()
+        await self._transport.close()
 
     def _update_gauges(self) -> None:
         gauges = self.counters.gauges  # set directly, since this follows every batch

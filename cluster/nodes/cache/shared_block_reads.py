@@ -25,9 +25,9 @@ from msgspec import structs
 from ...base.support.counters import Counters
 from ...base.support.formatting import seconds
 from ...errors import TimeTierError
-from ...infra.carriers.base import CallError, Carrier, Then, resolve
-from ...infra.carriers.layer import CarrierLayer
 from ...infra.scripting.effects import Call
+from ...infra.transports.base import CallError, Then, Transport, resolve
+from ...infra.transports.layer import TransportLayer
 from ...model.config import defaults
 from ...model.messages import BlockBytes, BlockRead, Check, Checked, Message, Ping
 from .reader.block_reader import NOT_SENT
@@ -87,12 +87,12 @@ class _Caller:
             self.timer = None
 
 
-class SharedBlockReads(CarrierLayer):
-    """A carrier on which identical concurrent block reads share one call, with at most `max_reads` in flight."""
+class SharedBlockReads(TransportLayer):
+    """A transport on which identical concurrent block reads share one call, with at most `max_reads` in flight."""
 
     def __init__(
         self,
-        carrier: Carrier,
+        transport: Transport,
         *,
         max_reads: int = defaults.CACHE_BLOCK_READS,
         counters: Counters | None = None,
@@ -102,7 +102,7 @@ class SharedBlockReads(CarrierLayer):
         """Counters: block_reads_waiting (queued now), block_reads_given_up (whose callers had all given up),
         early_block_reads.
         """
-        super().__init__(carrier)
+        super().__init__(transport)
         self._counters = counters or Counters()
         self._to_prefetch = to_prefetch
         self._accept = accept
@@ -122,7 +122,7 @@ class SharedBlockReads(CarrierLayer):
         within the message's own time-out.
         """
         if not isinstance(message, BlockRead):
-            return await self._carrier.call(node, message, timeout_s)
+            return await self._transport.call(node, message, timeout_s)
         if (kept := self._take_kept(_key_of(node, message))) is not None:
             return kept
         answer: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
@@ -140,11 +140,11 @@ class SharedBlockReads(CarrierLayer):
             else:
                 self._join(node, message, timeout_s, then)
         elif isinstance(message, Check):
-            self._carrier.begin(node, message, timeout_s, partial(self._on_checked, message, then))
+            self._transport.begin(node, message, timeout_s, partial(self._on_checked, message, then))
         elif isinstance(message, Ping):
-            self._carrier.begin(node, message, timeout_s, partial(self._on_ping_result, node, then))
+            self._transport.begin(node, message, timeout_s, partial(self._on_ping_result, node, then))
         else:
-            self._carrier.begin(node, message, timeout_s, then)
+            self._transport.begin(node, message, timeout_s, then)
 
     def prefetch(self, calls: Iterable[Call]) -> None:
         """Start block reads that will probably be needed, as far as the limit leaves room."""
@@ -227,7 +227,7 @@ class SharedBlockReads(CarrierLayer):
         query = structs.replace(read.message, timeout_ms=max(1, int(read.timeout_s * 1_000)))
         ended = partial(self._ended, read)
         try:
-            self._carrier.begin(read.place.node, query, read.timeout_s, ended)
+            self._transport.begin(read.place.node, query, read.timeout_s, ended)
         except Exception as error:
             ended(error)
 
@@ -281,7 +281,7 @@ class SharedBlockReads(CarrierLayer):
             del self._joinable[read.place]
 
     async def close(self) -> None:
-        """Fail queued reads. The carrier below, and with it the reads in progress, belongs to its creator."""
+        """Fail queued reads. The transport below, and with it the reads in progress, belongs to its creator."""
         for read in list(self._queue):
             for caller in list(read.callers):
                 self._time_out(caller)

@@ -12,7 +12,7 @@ from typing import TypeVar
 from ...base.support.counters import Counters
 from ...base.support.task_runner import TaskRunner
 from ...errors import Corrupt, InvalidRequest, Unavailable
-from ...infra.carriers.base import Reply
+from ...infra.transports.base import Reply
 from ...model.blocks.block import FileIndex, checksum
 from ...model.blocks.block_cache import BlockCache
 from ...model.blocks.open_block import OpenBlock

@@ -21,8 +21,8 @@ from ...base.support.counters import Counters
 from ...base.support.formatting import seconds
 from ...base.support.task_runner import TaskRunner
 from ...errors import InvalidRequest, TimeTierError, Unavailable
-from ...infra.carriers.base import Carrier
 from ...infra.scripting.rate_limits import TokenBucket
+from ...infra.transports.base import Transport
 from ...model.messages import DiskList, DiskReplace, DiskRetry, Disks, Files, Pong, pack_i64
 from ...model.messages.cold import DISK_ABSENT, DISK_FAILED, DISK_REPLACING, DISK_SERVES
 from .base_service import listing_of
@@ -52,7 +52,7 @@ class DiskManager:
         reads: DiskLanes,
         writes: DiskLanes,
         upkeep: DiskLanes,
-        carrier: Carrier,
+        transport: Transport,
         counters: Counters,
         tasks: TaskRunner,
         *,
@@ -68,7 +68,7 @@ class DiskManager:
         self._reads = reads
         self._writes = writes
         self._lanes = (reads, writes, upkeep)
-        self._carrier = carrier
+        self._transport = transport
         self._counters = counters
         self._peers = peers
         self._timeout_s = timeout_s
@@ -271,7 +271,7 @@ class DiskManager:
         elsewhere: set[str] = set()
         for peer in self._peers():
             try:
-                elsewhere.update(name for name, _, _ in await files_of(self._carrier, peer, disk.ordinal))
+                elsewhere.update(name for name, _, _ in await files_of(self._transport, peer, disk.ordinal))
             except TimeTierError as error:
                 reasons.append(f"{peer}: {error.message}")
         if len(reasons) == len(self._peers()):
@@ -301,7 +301,7 @@ class DiskManager:
         return Rebuild(
             self._store,
             disk,
-            self._carrier,
+            self._transport,
             self._writes,
             self._bucket,
             peers=self._peers,

@@ -16,7 +16,7 @@ import msgspec
 
 from ...base.support.counters import Counters
 from ...errors import Corrupt, InvalidRequest, TimeTierError, Unavailable
-from ...infra.carriers.base import Reply
+from ...infra.transports.base import Reply
 from ...model.blocks.block import checksum
 from ...model.blocks.block_cache import BlockCache
 from ...model.blocks.open_block import OpenBlock

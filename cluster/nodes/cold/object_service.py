@@ -21,11 +21,11 @@ from ...base.status.nodes import ColdStatus
 from ...base.support.backoff import Backoff
 from ...base.support.counters import Counters
 from ...errors import Corrupt, InvalidRequest, Unavailable
-from ...infra.carriers.base import Reply, call_fast_path
-from ...infra.carriers.connection import host_id
 from ...infra.object_stores.guarded import GuardedStore
 from ...infra.object_stores.markers import answer_markers, require_owner
 from ...infra.object_stores.store import ObjectStore, store_error
+from ...infra.transports.base import Reply, call_fast_path
+from ...infra.transports.connection import host_id
 from ...model.blocks.block import checksum
 from ...model.config import defaults
 from ...model.messages import (
@@ -82,7 +82,9 @@ T = TypeVar("T")
 
 
 class ObjectColdService(BaseColdService):
-    """One node of a cold group in `store` (see `cluster/nodes/service.py` for the methods). `self.store` counts requests.
+    """One node of a cold group in `store` (see `cluster/nodes/service.py` for the methods).
+
+    `self.store` counts requests.
 
     `spool`: the folder for `Uploads` and the `DamageRecord`. `wall_s`: seconds since 1970.
     """

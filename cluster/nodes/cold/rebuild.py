@@ -22,14 +22,14 @@ from typing import TypeVar, cast
 from ...base.status.cold import RebuildStatus
 from ...base.support.backoff import Backoff
 from ...errors import Corrupt, TimeTierError, Unavailable
-from ...infra.carriers.base import Carrier
 from ...infra.scripting.rate_limits import TokenBucket
+from ...infra.transports.base import Transport
 from ...model.messages import DiskList, Files, raise_failure, unpack_i64
 from ...model.messages.cold import DISK_REASON, DISK_REPLACING
 from .disk import Disk
 from .disk_lanes import DiskLanes
 from .file_store import FileStore
-from .rate_limited_carrier import RateLimitedCarrier
+from .rate_limited_transport import RateLimitedTransport
 from .repair import MISSING, DiskWork, Gone, Repair, Repairer
 
 PEER_TIMEOUT_S = 10.0
@@ -85,7 +85,7 @@ class Rebuild:
         self,
         store: FileStore,
         disk: Disk,
-        carrier: Carrier,
+        transport: Transport,
         lanes: DiskLanes,
         bucket: TokenBucket,
         *,
@@ -97,13 +97,13 @@ class Rebuild:
         self.progress = RebuildProgress()
         self.copied = 0  # files
         self._store = store
-        self._carrier = carrier
+        self._transport = transport
         self._lanes = lanes
         self._work = _FillingWork(store, lanes)
         self._peers = peers
         self._clock = clock
         self._wall_s = wall_s
-        self._repairer = Repairer(RateLimitedCarrier(carrier, bucket, clock, self._count), peers=peers)
+        self._repairer = Repairer(RateLimitedTransport(transport, bucket, clock, self._count), peers=peers)
         self._failed: Counter[str] = Counter()  # tries of files that are intact on no peer
         self._nbytes = 0
         self._began_s = clock()
@@ -193,7 +193,7 @@ class Rebuild:
         peers = self._peers()
         for peer in peers:
             try:
-                for name, size, age_s in await files_of(self._carrier, peer, self.disk.ordinal):
+                for name, size, age_s in await files_of(self._transport, peer, self.disk.ordinal):
                     known_age_s = found[name][1] if name in found else 0
                     found[name] = size, max(age_s, known_age_s)
             except TimeTierError as error:
@@ -210,12 +210,12 @@ class Rebuild:
         self.progress.mb_per_s = round(self._nbytes / (1 << 20) / took_s, 1) if took_s > 0 else 0.0
 
 
-async def files_of(carrier: Carrier, node: str, disk: int) -> list[tuple[str, int, int]]:
+async def files_of(transport: Transport, node: str, disk: int) -> list[tuple[str, int, int]]:
     """Return (name, size, age in seconds) of all files on one disk of a node. Raises TimeTierError unless it serves."""
     files: list[tuple[str, int, int]] = []
     cursor, more = "", True
     while more:
-        answer = await carrier.call(node, DiskList(disk, cursor), PEER_TIMEOUT_S)
+        answer = await transport.call(node, DiskList(disk, cursor), PEER_TIMEOUT_S)
         raise_failure(answer)
         if not isinstance(answer, Files):
             raise Unavailable(f"unexpected response to DiskList: {type(answer).__name__}")

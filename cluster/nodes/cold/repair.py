@@ -22,7 +22,7 @@ import google_crc32c
 
 from ...base.support.formatting import seconds
 from ...errors import Corrupt, TimeTierError, Unavailable
-from ...infra.carriers.base import CallError, Carrier
+from ...infra.transports.base import CallError, Transport
 from ...model.blocks.block import checksum
 from ...model.messages import FilePiece, FileRead, raise_failure
 from .disk import IS_FILLING
@@ -140,10 +140,10 @@ class OwnCopy:
 class _Peer:
     """The copy of another replica. `disk`: the ordinal of its disk, -1 until it has responded."""
 
-    def __init__(self, carrier: Carrier, name: str, file: str, silent: set[str]) -> None:
+    def __init__(self, transport: Transport, name: str, file: str, silent: set[str]) -> None:
         self.name = name
         self.disk = -1
-        self._carrier, self._file, self._silent = carrier, file, silent
+        self._transport, self._file, self._silent = transport, file, silent
 
     async def read(self, offset: int, length: int) -> bytes:
         return (await self._piece(offset, length)).data
@@ -154,7 +154,7 @@ class _Peer:
     async def _piece(self, offset: int, length: int) -> FilePiece:
         """Return bytes of a peer's file, intact as sent."""
         try:
-            answer = await self._carrier.call(self.name, FileRead(self._file, offset, length), _PEER_TIMEOUT_S)
+            answer = await self._transport.call(self.name, FileRead(self._file, offset, length), _PEER_TIMEOUT_S)
         except (CallError, TimeoutError) as error:
             self._silent.add(self.name)
             raise Unavailable(f"{self.name} does not answer: {error or 'timed out'}") from None
@@ -184,15 +184,15 @@ class _Plan:
 class Repairer:
     """Restores what a `Repair` names. `peers`: names of the other replicas; those that failed recently come last."""
 
-    def __init__(self, carrier: Carrier, *, peers: Callable[[], Sequence[str]]) -> None:
-        self._carrier = carrier
+    def __init__(self, transport: Transport, *, peers: Callable[[], Sequence[str]]) -> None:
+        self._transport = transport
         self._names = peers
         self._silent: set[str] = set()  # peers that did not respond to their last request
 
     def _peers(self, file: str) -> list[_Peer]:
         """Return the copies of the other replicas, in the order in which to ask for them."""
         names = sorted(self._names(), key=lambda name: name in self._silent)
-        return [_Peer(self._carrier, name, file, self._silent) for name in names]
+        return [_Peer(self._transport, name, file, self._silent) for name in names]
 
     async def restore(self, work: DiskWork, repair: Repair, wanted: Callable[[], bool]) -> str:
         """Restore the bytes and return what was done. `wanted`: returns False once the file is to be removed.

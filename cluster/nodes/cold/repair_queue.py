@@ -24,7 +24,7 @@ from ...base.support.backoff import Backoff, doubled_s
 from ...base.support.counters import Counters
 from ...base.support.task_runner import TaskRunner
 from ...errors import TimeTierError, Unavailable
-from ...infra.carriers.base import Carrier
+from ...infra.transports.base import Transport
 from .disk_lanes import DiskLanes
 from .file_store import FileStore
 from .file_system import FileSystem
@@ -54,7 +54,7 @@ class RepairQueue:
     def __init__(
         self,
         name: str,
-        carrier: Carrier,
+        transport: Transport,
         counters: Counters,
         tasks: TaskRunner,
         lanes: DiskLanes,
@@ -65,7 +65,7 @@ class RepairQueue:
     ) -> None:
         """Create an empty queue. `clock`: monotonic seconds. `wall_s`: seconds since 1970."""
         self.name = name
-        self.repairer = Repairer(carrier, peers=peers)
+        self.repairer = Repairer(transport, peers=peers)
         self.on_end: Callable[[RepairKey, bool], None] = lambda place, repaired: None
         self._counters = counters
         self._lanes = lanes

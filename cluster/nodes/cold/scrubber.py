@@ -28,7 +28,7 @@ from ...base.support.backoff import Backoff
 from ...base.support.counters import Counters
 from ...base.support.task_runner import TaskRunner
 from ...errors import Corrupt, TimeTierError
-from ...infra.carriers.base import CallError, Carrier
+from ...infra.transports.base import CallError, Transport
 from ...model.blocks.block import checksum
 from ...model.config import defaults
 from ...model.messages import FileList, unpack_i64
@@ -141,7 +141,7 @@ class Scrubber:
     def __init__(
         self,
         name: str,
-        carrier: Carrier,
+        transport: Transport,
         counters: Counters,
         tasks: TaskRunner,
         reads: DiskLanes,
@@ -157,7 +157,7 @@ class Scrubber:
         """Create the scrubber. `clock`: monotonic seconds. `wall_s`: seconds since 1970."""
         self.name = name
         self.settings = settings
-        self._carrier = carrier
+        self._transport = transport
         self._counters = counters
         self._reads = reads
         self._lanes = lanes
@@ -387,7 +387,7 @@ class Scrubber:
         Returns None if the peer does not respond.
         """
         try:
-            answer = await self._carrier.call(peer, FileList(cursor), _PEER_TIMEOUT_S)
+            answer = await self._transport.call(peer, FileList(cursor), _PEER_TIMEOUT_S)
         except (CallError, TimeoutError):
             return None
         if not isinstance(answer, FilesAnswer):

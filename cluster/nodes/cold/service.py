@@ -23,9 +23,9 @@ from ...base.support.background_work import LONGEST_DELAY_S, BackgroundWork
 from ...base.support.counters import Counters
 from ...base.support.folder_size import FolderSize, folder_size
 from ...errors import Corrupt, InvalidRequest, TimeTierError, Unavailable
-from ...infra.carriers.base import Carrier, Reply, call_fast_path
-from ...infra.carriers.connection import host_id
 from ...infra.scripting.rate_limits import TokenBucket
+from ...infra.transports.base import Reply, Transport, call_fast_path
+from ...infra.transports.connection import host_id
 from ...model.blocks.block import checksum
 from ...model.blocks.open_block import OpenBlock
 from ...model.config import defaults
@@ -67,7 +67,7 @@ from .fence import EpochFence
 from .file_store import FileStore, check_name
 from .file_system import FileSystem, SystemFiles
 from .newest_rows import NewestRowsReader
-from .rate_limited_carrier import RateLimitedCarrier
+from .rate_limited_transport import RateLimitedTransport
 from .repair import MISSING, Repair
 from .repair_queue import RepairQueue
 from .scrubber import Scrubber, ScrubSettings
@@ -97,7 +97,7 @@ class ColdService(BaseColdService):
         replica: int,
         folder: Path | str,
         topology: Topology,
-        carrier: Carrier,
+        transport: Transport,
         *,
         disks: int,
         read_threads: int,
@@ -124,7 +124,7 @@ class ColdService(BaseColdService):
         super().__init__(name, group, topology, counters, block_cache_bytes, clock)
         self.replica = replica
         self.folder = Path(folder)
-        self.carrier = carrier
+        self.transport = transport
         self.disks = disks
         self._files = FileStore(
             self.folder,
@@ -167,7 +167,7 @@ class ColdService(BaseColdService):
             self._reads,
             self._writes,
             self._upkeep,
-            self.carrier,
+            self.transport,
             self.counters,
             self._tasks,
             peers=self._peers,
@@ -181,7 +181,7 @@ class ColdService(BaseColdService):
     def _new_repairs(self, copying: TokenBucket, wall_s: Callable[[], float]) -> RepairQueue:
         return RepairQueue(
             self.name,
-            RateLimitedCarrier(self.carrier, copying, self._clock),
+            RateLimitedTransport(self.transport, copying, self._clock),
             self.counters,
             self._tasks,
             self._upkeep,
@@ -193,7 +193,7 @@ class ColdService(BaseColdService):
     def _new_scrubber(self, settings: ScrubSettings, wall_s: Callable[[], float]) -> Scrubber:
         return Scrubber(
             self.name,
-            self.carrier,
+            self.transport,
             self.counters,
             self._tasks,
             self._reads,

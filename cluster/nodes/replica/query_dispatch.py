@@ -2,13 +2,13 @@
 
 To add one:
 
-1. Define the request and its response as subclasses of `Message`, in the file of `cluster/model/messages/` that fits. The
-   codec finds them by itself.
+1. Define the request and its response as subclasses of `Message`, in the file of `cluster/model/messages/` that fits.
+   The codec finds them by itself.
 2. Write the handler in `queries/`. It returns the response, and the engine batch that must be durable before that is
    sent: the greatest `Timeline.last_write_batch` of the timelines that it reports, 0 for none. A handler that reads
    many rows is a generator that yields after each slice (`queries/slices.py`); `queries/owners.py` is a complete
    example.
-3. Add a row to `QUERIES`, at the end of this file. The storage node serves everything in that table, on all carriers.
+3. Add a row to `QUERIES`, at the end of this file. The storage node serves everything in that table, on all transports.
 
 A handler names the timeline that it reads (`Isolation.set_subject`), and an unexpected error then puts that timeline
 into quarantine. An answer that needs it fails with `Unavailable`, and the caller asks another replica. Any other error

@@ -18,9 +18,9 @@ import msgspec
 from ...base.status.storage import HandoverStatus
 from ...base.support.backoff import Backoff
 from ...errors import TimeTierError, Unavailable
-from ...infra.carriers.base import Reply
 from ...infra.scripting.effects import Script, Sleep
 from ...infra.scripting.rate_limits import TokenBucket
+from ...infra.transports.base import Reply
 from ...model.messages import ApplyRebalancing, Pong
 from ...model.placement.rebalancing import GroupShare, Rebalancing, moving_buckets, share_of
 from ..replica.paxos.member import VOTING

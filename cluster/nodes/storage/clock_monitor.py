@@ -84,7 +84,7 @@ class ClockMonitor:
     async def _keep_up(self) -> float:
         """Get the first time of a new group, and make a jump durable. Return the pause until the next check."""
         if self._node.group and self._clock.is_newborn():
-            expected_us = await drive(_time_of_first_group(self._node), self._node.carrier)
+            expected_us = await drive(_time_of_first_group(self._node), self._node.transport)
             if expected_us and not self._clock.expected_us():
                 self._clock.resume(expected_us, is_sure=True)
         if (width := self._row_bytes()) > _ROW_BYTES and not (width == self._saved_bytes and self._is_jump_durable):

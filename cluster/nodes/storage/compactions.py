@@ -318,7 +318,7 @@ class _CompactionTurns:
         """Wait for a turn, and hold it during the block."""
         deadline = self._node.now() + LONGEST_WAIT_S + 2 * piece_bytes / LEAST_BYTES_PER_S
         try:
-            while not await drive(self._take(), self._node.carrier):
+            while not await drive(self._take(), self._node.transport):
                 if self._node.now() >= deadline:
                     break
                 await asyncio.sleep(TURN_RETRY_S)

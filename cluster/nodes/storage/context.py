@@ -11,11 +11,11 @@ from ...base.support.counters import Counters
 from ...base.support.process_usage import cpu_wait_s
 from ...base.support.task_runner import TaskRunner
 from ...base.support.wait_times import WaitTimes
-from ...infra.carriers.base import Carrier
 from ...infra.folders.folder_identity import Identity
 from ...infra.scripting.drive import drive
 from ...infra.scripting.effects import Script
 from ...infra.scripting.rate_limits import TokenBucket
+from ...infra.transports.base import Transport
 from ...model.placement.routing import Routing
 from ...model.placement.topology import Topology
 from .flusher import Flusher
@@ -42,7 +42,7 @@ class NodeContext:
         number: int,
         identity: Identity,
         topology: Topology,
-        carrier: Carrier,
+        transport: Transport,
         config: StorageConfig,
         counters: Counters,
         now: Callable[[], float],
@@ -53,7 +53,7 @@ class NodeContext:
         self.group = group
         self.number = number
         self.identity = identity
-        self.carrier = carrier
+        self.transport = transport
         self.config = config
         self.counters = counters
         self.now = now
@@ -84,7 +84,7 @@ class NodeContext:
 
     async def drive(self, task: str, script: Script[T]) -> T:
         """Run a script for one of `tasks`. However long it takes, the task does not hang while the script goes on."""
-        return await drive(self._with_progress(task, script), self.carrier)
+        return await drive(self._with_progress(task, script), self.transport)
 
     def _with_progress(self, task: str, script: Script[T]) -> Script[T]:
         with closing(script):

@@ -30,7 +30,7 @@ class DiskMonitor:
         self, node: NodeContext, life: LifeCycle, steps: Steps, space: DiskSpace, former: FormerDatabases
     ) -> None:
         self.space = space
-        self.stalls = StallDetector(node.carrier, node.now)
+        self.stalls = StallDetector(node.transport, node.now)
         self._node = node
         self._life = life
         self._steps = steps

@@ -162,11 +162,11 @@ class FilePurger:
     async def _purge(self) -> None:
         began, began_us = self._node.now(), self._wall_us()
         replica = self._replica()
-        for peer in await drive(self._ask_peers(replica), self._node.carrier):
+        for peer in await drive(self._ask_peers(replica), self._node.transport):
             name = self._node.peers()[peer]
             self._files.waits_for = f"its catching up with {name}"
             script = catch_up(self._steps.of(replica), self._node.now, peer, name, must_complete=True)
-            await drive(script, self._node.carrier)
+            await drive(script, self._node.transport)
         await self._purge_rows(self._files)
         self._steps.require_life(replica)
         await self._life.remove_old_engines()

@@ -355,7 +355,7 @@ class LifeCycle:
         if self._node.now() - since < DAMAGED_FOR_S:
             return "the error may be transient: retrying for some seconds"
         try:
-            missing = await drive(find_missing(self._node.peers()), self._node.carrier)
+            missing = await drive(find_missing(self._node.peers()), self._node.transport)
         except Exception as error:  # must not end the task that reopens the node; nobody is known to vote
             missing = f"their state is unknown: {error!r}"
         if missing:

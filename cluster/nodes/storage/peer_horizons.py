@@ -12,10 +12,10 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from ...errors import Unavailable
-from ...infra.carriers.base import Reply
 from ...infra.scripting.drive import drive
 from ...infra.scripting.effects import Script
 from ...infra.scripting.replicas import Query
+from ...infra.transports.base import Reply
 from ...model.messages import AskHorizons, Horizons
 from .context import NodeContext
 from .copying import GrowingTimeout
@@ -86,7 +86,7 @@ class PeerHorizons:
         if not expired.needs_peer:
             return _IDLE_S
         began = self._node.now()
-        answer = await drive(self._first_answer(), self._node.carrier)
+        answer = await drive(self._first_answer(), self._node.transport)
         # A busy peer with many links may be slow, and until it has answered this replica is of little use. Peers that
         # are down say nothing about that, and a long time-out would only delay the next question after a lost one.
         if answer:

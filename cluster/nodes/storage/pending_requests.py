@@ -7,7 +7,7 @@ import msgspec
 from ...base.support.admission import ITEM_BYTES, REQUEST_BYTES, AdmissionControl
 from ...base.support.counters import Counters
 from ...errors import OutcomeUnknown, Unavailable
-from ...infra.carriers.base import Reply
+from ...infra.transports.base import Reply
 from ...model.messages import AskPieces, AskVersions, Check, Message, Settle, Write
 
 

@@ -20,9 +20,9 @@ from ...base.support.backoff import Backoff
 from ...base.support.counters import Counters
 from ...base.support.system_calls import uptime_s
 from ...errors import InvalidRequest
-from ...infra.carriers.base import Carrier, Reply, call_fast_path
 from ...infra.folders.folder_identity import Identity
 from ...infra.folders.folder_stamp import folder_stamp
+from ...infra.transports.base import Reply, Transport, call_fast_path
 from ...model.blocks.erasure_rounds import CHANGES_SHARE, POPPED_SHARE
 from ...model.config import defaults
 from ...model.config.budget import IDS_PER_TIMELINE
@@ -166,7 +166,7 @@ class StorageService:
         folder: Path,
         identity: Identity,
         topology: Topology,
-        carrier: Carrier,
+        transport: Transport,
         config: StorageConfig,
         counters: Counters,
         seed: int | None = None,
@@ -203,7 +203,7 @@ class StorageService:
             number=replica,
             identity=identity,
             topology=topology,
-            carrier=carrier,
+            transport=transport,
             config=config,
             counters=counters,
             now=clock,
@@ -526,7 +526,7 @@ def _new_reader(node: NodeContext, seed: int, wall_us: Callable[[], int]) -> Cac
         node.name,
         node.group,
         node.topology,
-        node.carrier,
+        node.transport,
         budget_bytes=0,
         page_items=1,
         block_cache_bytes=0,

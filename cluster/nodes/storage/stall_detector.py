@@ -16,8 +16,8 @@ from typing import NamedTuple
 
 from ...base.support.adaptive_timeout import AdaptiveTimeout
 from ...base.support.majority import majority_of
-from ...infra.carriers.base import Carrier, is_at_work
 from ...infra.scripting.health.slow_nodes import FACTOR
+from ...infra.transports.base import Transport, is_at_work
 from ...model.messages import Message, Ping, Pong
 
 PATIENCE_S = 0.5  # on a fast machine
@@ -38,8 +38,8 @@ class _PeerDisk(NamedTuple):
 class StallDetector:
     """Monitors one node, which calls `check` every tenth of a second. `now`: monotonic seconds."""
 
-    def __init__(self, carrier: Carrier, now: Callable[[], float]) -> None:
-        self._carrier = carrier
+    def __init__(self, transport: Transport, now: Callable[[], float]) -> None:
+        self._transport = transport
         self._now = now
         self._checked_at = now()
         self._silent_s = 0.0  # time without a message from any peer while writes were waiting
@@ -88,12 +88,12 @@ class StallDetector:
             self._asked_at = now
             for peer in peers:
                 answered = partial(self._answered, peer, now, self._hanging_s)
-                self._carrier.begin(peer, Ping(), LONGEST_PATIENCE_S, answered)
+                self._transport.begin(peer, Ping(), LONGEST_PATIENCE_S, answered)
         patience_s = adaptive_timeout.patience_s(now, PATIENCE_S, LONGEST_PATIENCE_S)
         if waiting and self._hanging_s > patience_s and self._peers_do_better():
             return f"a flush to its disk has not returned for {self._hanging_s:.1f} s"
         if self._silent_s > max(patience_s, ping_patience_s):
-            if not any(is_at_work(self._carrier, peer) for peer in peers):
+            if not any(is_at_work(self._transport, peer) for peer in peers):
                 return f"it has received no message from its peers for {self._silent_s:.1f} s"
             self.heard()
         return ""

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from ...errors import OutcomeUnknown, TimeTierError, Unavailable
-from ...infra.carriers.base import Reply
+from ...infra.transports.base import Reply
 from ...model.messages import Message, PeerBatch
 from ..replica.replica import Replica
 from ..replica.state.engine import EngineFailed

@@ -187,7 +187,7 @@ async def _verify_share(
     comparison = _Comparison(site.view.routing, settings, table, mend, progress, buckets)
     if settings.limits_all_groups:
         comparison.rate_portion = site.rate_portion
-    return await drive(comparison.run(), site.carrier)
+    return await drive(comparison.run(), site.transport)
 
 
 def _require_comparable(routing: Routing, settings: VerifySettings) -> None:

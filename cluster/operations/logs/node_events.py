@@ -16,7 +16,7 @@ from ...base.status.nodes import NodeStatus
 from ...base.support.formatting import duration
 from ...base.support.task_runner import TaskRunner
 from ...errors import TimeTierError
-from ...infra.carriers.base import Carrier
+from ...infra.transports.base import Transport
 from ...model.messages import Ping, Pong
 from ...model.placement.topology import Topology
 
@@ -87,7 +87,7 @@ def peers_of(node: str, topology: Topology) -> list[str]:
     return [name for name in names if name != node]
 
 
-def watch_peer(tasks: TaskRunner, carrier: Carrier, peer: str) -> Callable[[], float]:
+def watch_peer(tasks: TaskRunner, transport: Transport, peer: str) -> Callable[[], float]:
     """Start a task that logs when a peer stops and begins to respond. No call depends on what it finds.
 
     Return a function for the seconds that one of its last pings in four has taken at least, for alarms.
@@ -101,7 +101,7 @@ def watch_peer(tasks: TaskRunner, carrier: Carrier, peer: str) -> Callable[[], f
         nonlocal heard_s, responds
         began = now()
         try:
-            pong = await carrier.call(peer, Ping(), PING_S)
+            pong = await transport.call(peer, Ping(), PING_S)
         except TimeTierError as error:
             recent.clear()
             if responds or (responds is None and now() - heard_s >= FIRST_CONTACT_S):

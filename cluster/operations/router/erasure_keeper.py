@@ -18,9 +18,9 @@ from ...access.requests.single_calls import read_version
 from ...base.support.backoff import Backoff
 from ...base.support.task_runner import TaskRunner
 from ...errors import TimeTierError, Unavailable
-from ...infra.carriers.base import Carrier
 from ...infra.scripting.drive import drive
 from ...infra.scripting.view import View
+from ...infra.transports.base import Transport
 from .state.router_state import RouterState
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ class ErasureKeeper:
     """`connect`: yields what scripts need. The code of backups is loaded only once there is a record."""
 
     def __init__(
-        self, state: RouterState, connect: Callable[[], AbstractAsyncContextManager[tuple[View, Carrier]]]
+        self, state: RouterState, connect: Callable[[], AbstractAsyncContextManager[tuple[View, Transport]]]
     ) -> None:
         self._state = state
         self._connect = connect
@@ -46,10 +46,10 @@ class ErasureKeeper:
 
     async def spread(self, timeout_s: float = OUTSIDE_S) -> dict[str, str]:
         """Write the records that are missing anywhere. Return by place why some still are. Raises TimeTierError."""
-        async with self._connect() as (view, carrier):
+        async with self._connect() as (view, transport):
             lacking, own = await asyncio.gather(
-                self._of_backups.update(view, carrier, timeout_s, self._state.config.backup.uri),
-                self._update_own(view, carrier, timeout_s),
+                self._of_backups.update(view, transport, timeout_s, self._state.config.backup.uri),
+                self._update_own(view, transport, timeout_s),
             )
         lacking |= own
         for place in lacking.keys() - self._lacking.keys():
@@ -65,8 +65,8 @@ class ErasureKeeper:
     async def follow(self) -> float:
         """Make up for an erasure that has not called `spread`, and for folders that were away. Return the pause."""
         with suppress(Unavailable):  # an outage has its own alarm
-            async with self._connect() as (view, carrier):
-                version = await drive(read_version(view, erased_timeline(view), view.settings.timeout_s), carrier)
+            async with self._connect() as (view, transport):
+                version = await drive(read_version(view, erased_timeline(view), view.settings.timeout_s), transport)
             if version != self._spread or self._lacking:
                 await self.spread(_PATIENCE_S)
                 self._spread = version
@@ -79,10 +79,10 @@ class ErasureKeeper:
 
         return await self._own.call(lambda target: read_records(target, cluster_tag(self._state.cluster_id)))
 
-    async def _update_own(self, view: View, carrier: Carrier, timeout_s: float) -> dict[str, str]:
+    async def _update_own(self, view: View, transport: Transport, timeout_s: float) -> dict[str, str]:
         try:
             async with asyncio.timeout(timeout_s):
-                await self._own.update(view, carrier)
+                await self._own.update(view, transport)
         except TimeoutError:
             return {THE_ROUTER: "writing them takes long"}
         except TimeTierError as error:

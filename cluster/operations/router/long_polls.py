@@ -9,7 +9,7 @@ import random
 import msgspec
 
 from ...base.support.admission import overloaded
-from ...infra.carriers.reserved_places import RESERVED_PLACES
+from ...infra.transports.reserved_places import RESERVED_PLACES
 from ..logs.topology_changes import topology_changes
 from .state.router_state import RouterState
 

@@ -23,11 +23,11 @@ import msgspec
 
 from ...base.node_names import group_of
 from ...base.support.majority import majority_of
-from ...infra.carriers.base import Carrier
 from ...infra.scripting.drive import drive
 from ...infra.scripting.effects import Script, Sleep, reason_of
 from ...infra.scripting.replicas import Patience, call_each
 from ...infra.scripting.view import View
+from ...infra.transports.base import Transport
 from ...model.messages import ApplyRebalancing, Arrived, AskArrived, AskMoving, Message, MovingList, Pong, pack_u32
 from ...model.placement.rebalancing import FIRST_BATCH, Rebalancing, groups_of_moves, largest_batch, moving_buckets
 from .placement_log import read_rebalancing, write_rebalancing
@@ -346,27 +346,27 @@ def _are_enough(nodes: Collection[str], good: Collection[str], healthy: Collecti
 
 
 async def move_buckets(
-    mover: Mover, carrier: Carrier, publish: Callable[[Rebalancing], Awaitable[None]]
+    mover: Mover, transport: Transport, publish: Callable[[Rebalancing], Awaitable[None]]
 ) -> Rebalancing | None:
     """Move buckets until nothing is left to move, or the change is paused. Return the last state.
 
     `publish`: makes a state known to all clients and nodes. Raises Unavailable, ProtocolError.
     """
-    rebalancing = await drive(mover.read(), carrier)
+    rebalancing = await drive(mover.read(), transport)
     while rebalancing is not None:
-        await drive(mover.announce(rebalancing), carrier)
+        await drive(mover.announce(rebalancing), transport)
         if not rebalancing.sealed:
             await publish(rebalancing)
-            await drive(mover.announce_to_others(rebalancing), carrier)
-        await drive(mover.limit_batches(rebalancing), carrier)
-        following = await drive(mover.advance(rebalancing), carrier)
+            await drive(mover.announce_to_others(rebalancing), transport)
+        await drive(mover.limit_batches(rebalancing), transport)
+        following = await drive(mover.advance(rebalancing), transport)
         if following is None:
             return rebalancing
         rebalancing = following
     return None
 
 
-async def finish_steps(mover: Mover, carrier: Carrier, publish: Callable[[Rebalancing], Awaitable[None]]) -> None:
+async def finish_steps(mover: Mover, transport: Transport, publish: Callable[[Rebalancing], Awaitable[None]]) -> None:
     """Finish the steps of a mover that has died, until nothing moves any more or the change is paused.
 
     Such a mover may leave a batch sealed, which nobody serves, or a state that was decided, but that nodes and clients
@@ -379,20 +379,20 @@ async def finish_steps(mover: Mover, carrier: Carrier, publish: Callable[[Rebala
     seen: Rebalancing | None = None
     published = 0  # version of the last state that this function has published
     while True:
-        rebalancing = await drive(mover.read(), carrier)
+        rebalancing = await drive(mover.read(), transport)
         if rebalancing is None or rebalancing.done or rebalancing.paused:
             return
         if rebalancing == seen and rebalancing.version > published:
-            await drive(mover.announce(rebalancing), carrier)
+            await drive(mover.announce(rebalancing), transport)
             if rebalancing.sealed:
-                await drive(mover.limit_batches(rebalancing), carrier)
-                rebalancing = await drive(mover.advance(rebalancing), carrier) or rebalancing
-                await drive(mover.announce(rebalancing), carrier)
+                await drive(mover.limit_batches(rebalancing), transport)
+                rebalancing = await drive(mover.advance(rebalancing), transport) or rebalancing
+                await drive(mover.announce(rebalancing), transport)
             if not rebalancing.sealed:
                 await publish(rebalancing)
                 published = rebalancing.version
         seen = rebalancing
-        await drive(_wait(), carrier)
+        await drive(_wait(), transport)
 
 
 def _wait() -> Script[None]:

@@ -85,17 +85,17 @@ async def sink_in_shares(
 ) -> SinkReport:
     """Run the sink once, as `sink` does. `absent`: the result of `find_absent`."""
     assert runner.connection is not None, "the sink needs a cluster"
-    view, carrier = runner.connection
+    view, transport = runner.connection
     whole = new_run(view, tables, run, now_us, settings, work.erase_within_s, work.purge, absent)
     routing, limits = view.routing, whole.settings.limits
     groups = _groups_with_shares(routing.topology)
     with whole.until_fenced():
-        if not await drive(whole.limited(take_epoch(whole, groups), limits), carrier):
+        if not await drive(whole.limited(take_epoch(whole, groups), limits), transport):
             return whole.report
         if not whole.epoch.record.sections:
-            await drive(whole.limited(Sinker(whole, progress).work(*work), limits), carrier)
+            await drive(whole.limited(Sinker(whole, progress).work(*work), limits), transport)
             return whole.report
-        order = await drive(whole.limited(_prepare(whole, groups, work), limits), carrier)
+        order = await drive(whole.limited(_prepare(whole, groups, work), limits), transport)
         total = routing.topology.buckets * len(tables)
         progress_sum = ProgressSum(
             lambda done, rows, raw_bytes: progress(SinkProgress("", done, total, rows, raw_bytes))
@@ -110,7 +110,7 @@ async def sink_in_shares(
             for group in groups
         ]
         outcomes = dict(zip(groups, await runner.outcomes(shares), strict=True))
-        await drive(whole.limited(_conclude(whole, outcomes, work), limits), carrier)
+        await drive(whole.limited(_conclude(whole, outcomes, work), limits), transport)
     whole.report.seconds = view.now() - whole.began_s
     return whole.report
 
@@ -167,7 +167,7 @@ async def _sink_share(order: _Order, group: int, buckets: Sequence[int], site: S
     )
     sinker = Sinker(run, lambda now: site.progress((now.buckets_done, now.rows, now.raw_bytes)))
     limits = NO_LIMITS if settings.limits == NO_LIMITS else lambda: settings.limits.times(site.rate_portion())
-    await drive(run.limited(sinker.execute(*order.work), limits), site.carrier)
+    await drive(run.limited(sinker.execute(*order.work), limits), site.transport)
     return run.report
 
 

@@ -64,11 +64,11 @@ async def sink_once(
 
     `tables`: () for all with data. `every_s`: the interval of a scheduler other than the Router.
     """
-    if purge and (loss := await drive(lasting_loss(store.view.routing.topology), store.carrier)):
+    if purge and (loss := await drive(lasting_loss(store.view.routing.topology), store.transport)):
         return await _end(store, run, SinkReport(name_for_files(run), errors=[f"not erased: {loss}"]))
     next_in_s = every_s or await _time_to_next_run(store, run)
     cadence = None if next_in_s is None else Cadence(next_in_s, store.config.sink.max_wait)
-    absent = await drive(find_absent(store.view, SinkSettings()), store.carrier)
+    absent = await drive(find_absent(store.view, SinkSettings()), store.transport)
     tables = tables or await _tables_with_data(store, warn, absent)
     now_us = await time_of_run(store, absent)
     topology = store.view.routing.topology
@@ -168,7 +168,7 @@ async def check_cut_off(store: AsyncStore, table: str | None, before: int) -> No
     policies = [policy for policy in (*topology.tables.values(), topology.default_table) if policy is not None]
     is_suspect = any(other_unit(before, one.per_second) or is_compact_date(before, one.per_second) for one in policies)
     if table is None and is_suspect:  # else spare the search
-        absent = await drive(find_absent(store.view, SinkSettings()), store.carrier)
+        absent = await drive(find_absent(store.view, SinkSettings()), store.transport)
         names = await _tables_with_data(store, logger.warning, absent)
     _check_units(topology, names, before)
     for name in names:
@@ -186,7 +186,7 @@ async def _let_groups_catch_up(store: ClusterStore, now_us: int) -> int:
     """Wait for the groups that have workers. Return `purges_changes_us` for a run that then begins at `now_us`."""
     began_s = store.view.now()
     with suppress(TimeTierError):  # no group can work then, and erasure comes first
-        await drive(await_running_groups(store.view), store.carrier)
+        await drive(await_running_groups(store.view), store.transport)
     return now_us + CLOCK_TOLERANCE_US - int((store.view.now() - began_s) * 1e6)
 
 
@@ -222,14 +222,14 @@ async def run_sink(
         notes.append(text)  # whoever has started the run sees its report, and not its log
 
     if absent is None:
-        absent = await drive(find_absent(store.view, settings), store.carrier)
+        absent = await drive(find_absent(store.view, settings), store.transport)
     reporter = asyncio.create_task(_report_periodically(store, run, last))
     try:
         drops_changes = purge and not keep_changes and KEPT_CHANGES.is_open(store.view.routing.topology.cluster_version)
         purges_us = await _let_groups_catch_up(store, now_us) if drops_changes and not absent else 0
         settings = replace(settings, purges_changes_us=purges_us)
         present = [group for group in range(store.view.routing.topology.storage_groups) if group not in absent]
-        failures = await drive(lower_horizons(store.view, present), store.carrier)
+        failures = await drive(lower_horizons(store.view, present), store.transport)
         report = await sink_in_shares(
             await store.runner(note),
             tasks,
@@ -243,7 +243,7 @@ async def run_sink(
         report.warnings = [text[:_REPORTED_ERROR_CHARS] for text in notes[:_REPORTED_ERRORS]]
         if drops_changes and not absent:
             with suppress(TimeTierError):  # `timetier consumers` has the same figures
-                report.dropped_changes = await drive(lost_owners(store.view), store.carrier)
+                report.dropped_changes = await drive(lost_owners(store.view), store.transport)
         for failure in failures:
             report.add_error(failure)
         if not absent:  # it needs all links
@@ -260,10 +260,10 @@ async def review_damage(store: AsyncStore, report: SinkReport) -> None:
     """Update the known damage in object stores: add files that the run found missing, drop files that it unlinked."""
     if not any(placement.prefix for placement in store.view.routing.topology.placements):
         return
-    known = await drive(known_damage(store.view), store.carrier)
+    known = await drive(known_damage(store.view), store.transport)
     if known or report.missing_copies:
         read_links = partial(strong_links, store.view, settings=SinkSettings(), owners=False)
-        await drive(check_stored_files(store.view, read_links), store.carrier)
+        await drive(check_stored_files(store.view, read_links), store.transport)
 
 
 async def _report_periodically(store: ClusterStore, run: str, last: list[SinkProgress]) -> None:
@@ -297,7 +297,7 @@ async def time_of_run(store: AsyncStore, absent: Collection[int] = ()) -> int:
     """Return the storage nodes' time in microseconds. A slow local clock would delay sinking and expiry."""
     group = next((one for one in range(store.view.routing.topology.storage_groups) if one not in absent), 0)
     try:
-        now_us = (await drive(cluster_time(store.view, group), store.carrier)).now_us
+        now_us = (await drive(cluster_time(store.view, group), store.transport)).now_us
     except Unavailable:  # safe, because the run itself never deletes by a time later than the nodes' time
         return time.time_ns() // 1_000
     if (error_us := abs(store.view.wall_s() * 1e6 - now_us)) > CLOCK_TOLERANCE_US:
@@ -330,7 +330,7 @@ async def _tables_with_data(
     searches = [
         tables_in_use(store.view, SinkSettings(), groups=its) for its in ([present] if is_moving else zip(present))
     ]
-    in_use = await drive(side_by_side(searches), store.carrier)
+    in_use = await drive(side_by_side(searches), store.transport)
     names = sorted({main_table(name).decode() for its in in_use for name in its})
     known = tuple(name for name in names if store.view.routing.topology.policy(name) is not None)
     for name in sorted(set(names) - set(known)):

@@ -183,7 +183,7 @@ class Watcher:
             print(name.rsplit(".")[-1])
 
 async def main():
-    async with await connect_async(sys.argv[1], namespace=sys.argv[2], carrier="ray") as store:
+    async with await connect_async(sys.argv[1], namespace=sys.argv[2], transport="ray") as store:
         print("connected")
         await store.table("moments").put("first", 1, b"x")
         print((await store.table("moments").get("first", 1)).value)

@@ -155,7 +155,7 @@ def test_large_values_are_whole_and_only_read_if_asked_for(store: Store) -> None
         assert items.filter(expr=col("value") == values[0]).select_columns(["owner"]).take_all() == [{"owner": b"a"}]
     access = access_to(table.asynchronous)
     without_parts = wipe_of(timeline_key(b"large+", b"a", access.view.routing.topology.buckets), -1)
-    store.run(drive(write_one(access.view, without_parts, 60), access.carrier))
+    store.run(drive(write_one(access.view, without_parts, 60), access.transport))
     for items in datasets:
         assert items.select_columns(["owner"]).take_all() == [{"owner": b"a"}] * 2
         assert items.count() == 2

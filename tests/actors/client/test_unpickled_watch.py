@@ -18,7 +18,7 @@ from timetier.cluster.api.client.sync_store import Store
 def test_its_marks_count_only_what_was_returned_whether_a_step_times_out_or_is_cancelled() -> None:
     async def connect() -> AsyncStore:
         return AsyncStore(
-            WatchModel(make_topology()).network.carrier("client"),
+            WatchModel(make_topology()).network.transport("client"),
             make_topology(),
             FixedSource(),
             settings=client_settings(),

@@ -31,8 +31,8 @@ from timetier.actors.runtime.local_ray import LocalRay
 from timetier.actors.runtime.names import ACTOR_NAMES, gateway_name, place_of_gateway
 from timetier.cluster.base.status.cluster import ClusterStatus
 from timetier.cluster.base.status.gateways import GatewayStatus
-from timetier.cluster.infra.carriers.base import CallError
-from timetier.cluster.infra.carriers.direct import DirectCarrier, host_id
+from timetier.cluster.infra.transports.base import CallError
+from timetier.cluster.infra.transports.direct import DirectTransport, host_id
 from timetier.cluster.model.config.model import Config, GatewayConfig
 from timetier.cluster.model.messages import Ping
 from timetier.cluster.operations.dashboard import pages
@@ -85,7 +85,7 @@ def nodes_full_of_clients() -> Iterator[None]:
         for node in topology.addresses:
             with pytest.raises(CallError, match="max_connections"):
                 for _ in range(17):
-                    client = DirectCarrier(
+                    client = DirectTransport(
                         bytes.fromhex(topology.secret), host_id=host_id(), connect_timeout_s=TIMEOUT_S
                     )
                     stack.push_async_callback(client.close)

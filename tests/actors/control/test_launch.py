@@ -181,28 +181,28 @@ def test_the_dashboard_command_finds_a_cluster_whose_router_does_not_respond(
         ray.kill(router)
 
 
-@pytest.mark.parametrize("carrier", ["direct", "ray"])
-def test_what_is_written_is_read_back_over_each_carrier(cluster: None, carrier: str) -> None:
+@pytest.mark.parametrize("transport", ["direct", "ray"])
+def test_what_is_written_is_read_back_over_each_transport(cluster: None, transport: str) -> None:
     async def work(store: ClusterStore) -> None:
         table = store.table("moments")
-        items = [("alice-" + carrier, at, f"{at}".encode()) for at in range(1, 301)]
+        items = [("alice-" + transport, at, f"{at}".encode()) for at in range(1, 301)]
         await table.put_many(items)
-        page = await table.timeline("alice-" + carrier, limit=300)
+        page = await table.timeline("alice-" + transport, limit=300)
         assert [item.value for item in page.items] == [value for _, _, value in reversed(items)]
-        item = await table.get("alice-" + carrier, 7)
+        item = await table.get("alice-" + transport, 7)
         assert item is not None
         assert item.value == b"7"
 
-    in_store(work, carrier=carrier)
+    in_store(work, transport=transport)
 
 
 @pytest.mark.full
 def test_a_ray_client_needs_no_open_ports(cluster: None, local_ray: LocalRay) -> None:
     code = (
         "import sys, timetier\n"
-        "from timetier.actors.client.ray_carrier import RayCarrier\n"
+        "from timetier.actors.client.ray_transport import RayTransport\n"
         "with timetier.connect(sys.argv[1], namespace=sys.argv[2]) as store:\n"
-        "    assert isinstance(store._store.carrier.below, RayCarrier)\n"
+        "    assert isinstance(store._store.transport.below, RayTransport)\n"
         "    table = store.table('moments')\n"
         "    table.put('outside', 5, b'hello')\n"
         "    print(table.get('outside', 5).value.decode())\n"

@@ -130,14 +130,14 @@ async def leave_a_batch_sealed() -> int:
     """Move buckets like the actor `mover`, and stop while nobody serves a batch. Return how many have moved."""
     async with await connect_async(namespace=NAMESPACE) as store:
         mover = Mover(store.view)
-        await drive(change(store.view, resumed), store.carrier)
-        growth = await drive(mover.read(), store.carrier)
+        await drive(change(store.view, resumed), store.transport)
+        growth = await drive(mover.read(), store.transport)
         while growth is not None:
-            await drive(mover.announce(growth), store.carrier)
+            await drive(mover.announce(growth), store.transport)
             if growth.sealed:
                 return growth.moved
             await store.router_call("publish_growth", msgspec.msgpack.encode(growth), timeout_s=60.0)
-            growth = await drive(mover.advance(growth), store.carrier)
+            growth = await drive(mover.advance(growth), store.transport)
     raise AssertionError("nothing moves")
 
 

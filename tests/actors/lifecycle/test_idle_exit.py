@@ -25,7 +25,7 @@ class World:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.kills = 0
         self.looks = 0
-        self.view = self.carrier = None
+        self.view = self.transport = None
         self.config = SimpleNamespace(data_dir="")
         ray = SimpleNamespace(kill=self._kill, get_runtime_context=lambda: SimpleNamespace(current_actor=None))
         for module in (mover, block_mover):

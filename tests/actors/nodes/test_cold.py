@@ -35,7 +35,7 @@ def opened(folder: Path, topology: Topology, monkeypatch: pytest.MonkeyPatch) ->
     spec = NodeSpec("cold-0-0", 0, 0, "test", "")
     node = ColdNode(spec)
     config = Mock(cold=Mock(disk_dirs=None, rejoin=False), data_dir=str(folder.parent))
-    vars(node).update(spec=spec, folder=folder, topology=topology, config=config, carrier=Mock())
+    vars(node).update(spec=spec, folder=folder, topology=topology, config=config, transport=Mock())
     vars(node).update(identity=None, _plain_folder=OwnFolder(folder), _server=None, _service=None)
     asyncio.run(node._open_folder())
     return node

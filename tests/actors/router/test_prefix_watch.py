@@ -22,9 +22,9 @@ from timetier.actors.monitoring.alarms import alarms_of
 from timetier.actors.router import prefix_watch
 from timetier.actors.router.prefix_watch import PrefixWatch
 from timetier.cluster.base.support.task_runner import TaskRunner
-from timetier.cluster.infra.carriers.base import Carrier
 from timetier.cluster.infra.scripting.drive import run_from_thread
 from timetier.cluster.infra.scripting.view import View
+from timetier.cluster.infra.transports.base import Transport
 from timetier.jobs.commands import adopt, common
 from timetier.jobs.commands.common import ClusterOptions
 
@@ -35,7 +35,7 @@ def watch_of(cluster: PrefixCluster, ended: list[None] | None = None) -> PrefixW
     """`ended`: gets an entry at the end of each connection."""
 
     @contextlib.asynccontextmanager
-    async def connect() -> AsyncIterator[tuple[View, Carrier]]:
+    async def connect() -> AsyncIterator[tuple[View, Transport]]:
         yield cluster.view, cluster.client
         if ended is not None:
             ended.append(None)
@@ -82,7 +82,7 @@ def test_a_copy_has_an_alarm_until_its_operator_agrees_to_adopt(
             assert alarm["alarm"].startswith(f"this cluster does not own {URL}")
 
             async def connect_async(namespace: str) -> Any:
-                store = SimpleNamespace(view=copy.view, carrier=copy.client, router_call=lambda _: watch.check())
+                store = SimpleNamespace(view=copy.view, transport=copy.client, router_call=lambda _: watch.check())
                 return contextlib.nullcontext(store)
 
             async def run(*arguments: str, answer: str = "") -> Result:

@@ -19,9 +19,9 @@ from timetier.actors.router.actor import Router
 from timetier.actors.router.storage_access import StorageAccess
 from timetier.cluster.base.support import task_runner
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.infra.carriers.base import Carrier
-from timetier.cluster.infra.carriers.direct import DirectServer
 from timetier.cluster.infra.scripting.view import View
+from timetier.cluster.infra.transports.base import Transport
+from timetier.cluster.infra.transports.direct import DirectServer
 from timetier.cluster.model.config.model import load_config
 from timetier.cluster.model.messages import Message, Ping, Pong
 
@@ -37,10 +37,10 @@ def test_the_router_reaches_a_node_that_registers_later(tmp_path: Path, monkeypa
         assert service.storage is not None
         secret = bytes.fromhex(service.state.topology().secret)
         server = DirectServer(handle, secret, name="storage-0-0", tcp_host="127.0.0.1", tcp_port=0)
-        async with service.storage.connect() as (view, carrier):
+        async with service.storage.connect() as (view, transport):
             epoch = await router.register(msgspec.msgpack.encode(await server.start()))
             await wait_for(lambda: view.routing.topology.epoch == epoch, "the view to follow the Router", 30)
-            assert await carrier.call("storage-0-0", Ping(), 30.0) == Pong()
+            assert await transport.call("storage-0-0", Ping(), 30.0) == Pong()
         assert service.polls.waiting == 0
         await server.stop()
         await router.stop()
@@ -58,7 +58,7 @@ def test_the_router_finishes_the_step_of_a_dead_mover(tmp_path: Path, monkeypatc
             has_bug = True
 
             @contextlib.asynccontextmanager
-            async def connect(_: StorageAccess) -> AsyncIterator[tuple[View, Carrier]]:
+            async def connect(_: StorageAccess) -> AsyncIterator[tuple[View, Transport]]:
                 nonlocal connects, closed
                 connects += 1
                 if connects == 1:

@@ -30,7 +30,7 @@ def kinds(base: type[TimeTierError] = TimeTierError) -> Iterator[type[TimeTierEr
 
 def test_every_error_of_a_ray_task_keeps_its_class_and_fields(ray_session: None) -> None:
     # These define errors outside errors.py.
-    for module in ("infra.carriers.base", "infra.folders.folder_identity", "nodes.storage.rocksdb.engine"):
+    for module in ("infra.transports.base", "infra.folders.folder_identity", "nodes.storage.rocksdb.engine"):
         importlib.import_module(f"timetier.cluster.{module}")
 
     @ray.remote(num_cpus=0, max_retries=0)

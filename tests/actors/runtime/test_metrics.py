@@ -12,7 +12,7 @@ from timetier.actors.monitoring.cluster_metrics import ClusterMetrics
 from timetier.actors.runtime.metric_texts import METRICS, describe
 from timetier.actors.runtime.metrics import LatencyExporter
 from timetier.cluster.base.support.latencies import Latencies
-from timetier.cluster.infra.carriers.tls import certificate_ends_at
+from timetier.cluster.infra.transports.tls import certificate_ends_at
 from timetier.cluster.model.config.model import NetworkConfig
 from timetier.cluster.model.timelines.ages import BINS
 from timetier.cluster.operations.admin.tiers import Survey, TableTiers

@@ -13,10 +13,10 @@ import msgspec
 from support import virtual_time
 from timetier.cluster.access.catalog.horizon_lowering import lower_horizons
 from timetier.cluster.api.client.store import AsyncStore
-from timetier.cluster.infra.carriers.base import Handler
 from timetier.cluster.infra.scripting.clocks import read_clocks
 from timetier.cluster.infra.scripting.drive import drive
 from timetier.cluster.infra.scripting.effects import Script
+from timetier.cluster.infra.transports.base import Handler
 from timetier.cluster.model.keys import timeline_key
 from timetier.cluster.model.messages import Message, PeerBatch, SingleMessage
 from timetier.cluster.model.placement.rebalancing import Rebalancing
@@ -54,7 +54,7 @@ class ClockedCluster(InProcessCluster):
         self._loop = asyncio.get_running_loop()
         self._random = Random(0)
         self._formatted: set[str] = set()
-        self.store = AsyncStore(self.network.carrier("user"), self.topology, self, random=Random(1))
+        self.store = AsyncStore(self.network.transport("user"), self.topology, self, random=Random(1))
         self.table = self.store.table("t")
 
     async def fetch(self, known_epoch: int, timeout_s: float) -> None:

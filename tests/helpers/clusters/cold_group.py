@@ -71,7 +71,7 @@ class ColdGroup:
     def __init__(self, folder: Path, **settings: Any) -> None:
         self.folder = folder
         self.network = MemoryNetwork()
-        self.client = self.network.carrier("client")
+        self.client = self.network.transport("client")
         self.files = [FaultyFiles() for _ in range(3)]
         self.nodes: dict[int, ColdService] = {}
         self.settings = settings

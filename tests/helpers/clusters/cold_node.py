@@ -18,7 +18,7 @@ async def start_cold_node(
     """Start a replica of the first cold group, below `folder`. `settings`: further arguments of the service."""
     name = f"cold-0-{replica}"
     usual = {"disks": topology.cold_disks, "read_threads": 2, "counters": Counters(), "clock": virtual_time.clock()}
-    node = ColdService(name, 0, replica, folder / name, topology, network.carrier(name), **{**usual, **settings})
+    node = ColdService(name, 0, replica, folder / name, topology, network.transport(name), **{**usual, **settings})
     await node.start()
     network.register(name, node.handle)
     return node

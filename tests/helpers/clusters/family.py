@@ -58,12 +58,12 @@ class Member(ManyGroups):
 
     def __init__(self, folder: Path, uri: str) -> None:
         super().__init__(folder, cluster_id=folder.name, buckets=4, storage_groups=1, cold_groups=1)
-        self.view, self.carrier = self.store.view, self.client
+        self.view, self.transport = self.store.view, self.client
         self.config = Config(backup=BackupConfig(uri=uri))  # all have the original's
         self.state = State({}, frozenset())
 
     async def runner(self, _note: object) -> Runner:
-        return Runner(Connection(self.view, self.carrier))
+        return Runner(Connection(self.view, self.transport))
 
     async def raise_version_base(self, table: str, base: int) -> None:
         self.change_topology(version_bases=with_base(self.topology.version_bases, table, base))
@@ -111,7 +111,7 @@ class Family:
         with self._untouched_if(member.is_drill):
             member.store.table(table or TABLES[0])  # so that it counts as no typo
             await member.store.erase_owner(owner, tables=table and [table])
-            assert await RecordFolders().update(member.view, member.carrier, 60, member.config.backup.uri) == {}
+            assert await RecordFolders().update(member.view, member.transport, 60, member.config.backup.uri) == {}
         erasure = Erasure(next(self._numbers), owner, (table,) if table else TABLES)
         member.state = member.state.with_erasures({erasure})
         self.binding |= set() if member.is_drill else {erasure}
@@ -141,7 +141,7 @@ class Family:
         assert find_backup(self.target, None).name == list(self.backups)[-1]
         with self._untouched_if(is_drill):
             manifest = find_backup(self.target, name)
-            await restore_backup(member.view, member.carrier, member, self.target, manifest, settings=settings)
+            await restore_backup(member.view, member.transport, member, self.target, manifest, settings=settings)
         member.state = self.backups[name][1].with_erasures(self.binding, deletes=not include_erased)
         member.is_drill, self.holder = is_drill, self.holder if is_drill else member
         await member.check()
@@ -151,7 +151,7 @@ class Family:
         saved, choice = self.backups[name][1], TableChoice(table, overwrite=True, undelete=True)
         if any(its == table for its, _ in saved.values):
             with self._untouched_if(True):
-                await restore_table(member.view, member.carrier, self.target, find_backup(self.target, name), choice)
+                await restore_table(member.view, member.transport, self.target, find_backup(self.target, name), choice)
             left = saved.with_erasures(self.binding | member.state.erasures).values
             back = {timeline: values for timeline, values in left.items() if timeline[0] == table}
             member.state = member.state._replace(values=member.state.values | back)
@@ -160,7 +160,7 @@ class Family:
     async def take_over(self, member: Member) -> list[str]:
         """Return what the operator is asked."""
         with self._untouched_if(True):
-            plan = await plan_take_over(member.view, member.carrier, self.target)
+            plan = await plan_take_over(member.view, member.transport, self.target)
             await member.run(take_over(member.view, plan))
         member.state = member.state.with_erasures(self.binding)
         member.is_drill, self.holder, self.binding = False, member, member.state.erasures

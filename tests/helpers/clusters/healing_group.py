@@ -31,7 +31,7 @@ class HealingGroup:
         self.folder = folder
         self.scrub = scrub
         self.network = MemoryNetwork()
-        self.client = self.network.carrier("client")
+        self.client = self.network.transport("client")
         self.nodes: dict[int, ColdService] = {}
 
     async def start(self, replica: int) -> None:

@@ -15,9 +15,9 @@ from support import virtual_time
 from support.waiting import TIMEOUT_S, wait_for
 from timetier.cluster.base.support.counters import Counters
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.infra.carriers.base import Handler
 from timetier.cluster.infra.folders.folder_identity import FolderGone, Identity, open_identity
 from timetier.cluster.infra.object_stores.store import ObjectStore
+from timetier.cluster.infra.transports.base import Handler
 from timetier.cluster.model.config.defaults import ERASE_WITHIN_S
 from timetier.cluster.model.config.model import StorageConfig
 from timetier.cluster.model.messages import AskChosen, ChosenList
@@ -48,9 +48,9 @@ def small_config() -> StorageConfig:
 class InProcessCluster:
     """Starts and stops nodes by name, as their actors do. As an async context manager it stops all nodes at its end.
 
-    `storage`, `cold`, `caches`: the running nodes, by name. `client`: a carrier for the test's own calls. The `options`
-    of a node are further arguments of its service. `object_nodes`: the running cold nodes of object stores. `stores`:
-    these stores, by URL; one that is missing is made in memory.
+    `storage`, `cold`, `caches`: the running nodes, by name. `client`: a transport for the test's own calls. The
+    `options` of a node are further arguments of its service. `object_nodes`: the running cold nodes of object stores.
+    `stores`: these stores, by URL; one that is missing is made in memory.
     """
 
     def __init__(self, folder: Path, topology: Topology, *, erase_within_s: float = ERASE_WITHIN_S) -> None:
@@ -59,7 +59,7 @@ class InProcessCluster:
         self.has_made_up_time = False  # items and sinks have one, and the nodes the real time
         self.erase_within_s = erase_within_s
         self.network = MemoryNetwork()
-        self.client = self.network.carrier("client")
+        self.client = self.network.transport("client")
         self.storage: dict[str, StorageService] = {}
         self.cold: dict[str, ColdService] = {}
         self.object_nodes: dict[str, ObjectColdService] = {}
@@ -105,7 +105,7 @@ class InProcessCluster:
             folder=self.folder / name,
             identity=identity,
             topology=self._topology_of(name),
-            carrier=self.network.carrier(name),
+            transport=self.network.transport(name),
             counters=Counters(),
             versions=self.memory_of(identity),
             **_clock_option() | usual | options,
@@ -124,9 +124,9 @@ class InProcessCluster:
     async def start_cold_node(self, name: str, **options: Any) -> ColdService:
         usual: dict[str, Any] = {"disks": self.topology.cold_disks, "read_threads": 1, "counters": Counters()}
         group, replica = _position(name)
-        carrier = self.network.carrier(name)
+        transport = self.network.transport(name)
         node = ColdService(
-            name, group, replica, self.folder / name, self.topology, carrier, **_clock_option() | usual | options
+            name, group, replica, self.folder / name, self.topology, transport, **_clock_option() | usual | options
         )
         await node.start()
         self.network.register(name, self.handler_of(name, node))
@@ -156,7 +156,7 @@ class InProcessCluster:
     async def start_cache_node(self, name: str, **options: Any) -> CacheService:
         usual: dict[str, Any] = {"budget_bytes": 8 << 20, "page_items": 64}
         node = CacheService(
-            name, _position(name)[0], self.topology, self.network.carrier(name), **_clock_option() | usual | options
+            name, _position(name)[0], self.topology, self.network.transport(name), **_clock_option() | usual | options
         )
         await node.start()
         self.network.register(name, self.handler_of(name, node))

@@ -19,9 +19,9 @@ from timetier.cluster.api.http.gateway.rights import ALL_TABLES, VERBS, Rights
 from timetier.cluster.api.http.gateway.server import Gateway
 from timetier.cluster.api.http.gateway.tokens import create_token
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.infra.carriers.base import Handler
 from timetier.cluster.infra.scripting.drive import drive
 from timetier.cluster.infra.scripting.effects import Script
+from timetier.cluster.infra.transports.base import Handler
 from timetier.cluster.model.config.gateway import GatewayConfig
 from timetier.cluster.model.keys import bucket_of, timeline_key
 from timetier.cluster.model.messages import Message, Ping
@@ -77,7 +77,7 @@ class ManyGroups(InProcessCluster):
         name = f"user-{next(self._numbers)}"
         # Request ids come from the seed and the second, and a backup brings those of its own cluster along.
         random = Random(f"{self.topology.cluster_id} {name}")
-        self._stores.append(AsyncStore(self.network.carrier(name), self.topology, self, random=random))
+        self._stores.append(AsyncStore(self.network.transport(name), self.topology, self, random=random))
         return self._stores[-1]
 
     async def fetch(self, known_epoch: int, timeout_s: float) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 from random import Random
 
 import msgspec
-from fakes.memory_network import MemoryCarrier
+from fakes.memory_network import MemoryTransport
 from support.client_settings import client_settings
 from timetier.cluster.infra.scripting.drive import drive
 from timetier.cluster.infra.scripting.view import View
@@ -74,28 +74,28 @@ class RebalancingCluster(ScriptedCluster):
         `stop_sealed`: stop where the next batch is sealed.
         """
         settings = MoveSettings(first_batch=self.batch, most_buckets=self.batch, late_s=1.0)
-        mover, carrier = Mover(self._mover, settings), self.network.carrier("mover")
-        growth = await drive(mover.read(), carrier)
+        mover, transport = Mover(self._mover, settings), self.network.transport("mover")
+        growth = await drive(mover.read(), transport)
         if growth is None or not growth.sealed:  # else that batch has to arrive first
-            await drive(change(self._mover, to_groups(Routing(self.topology), groups)), carrier)
-            growth = await drive(mover.read(), carrier)
+            await drive(change(self._mover, to_groups(Routing(self.topology), groups)), transport)
+            growth = await drive(mover.read(), transport)
         assert growth is not None
         begun = growth.moved
         while True:
-            await drive(mover.announce(growth), carrier)
+            await drive(mover.announce(growth), transport)
             if not growth.sealed:
                 await self.publish(growth)
             is_there = batches >= 0 and abs(growth.moved - begun) >= batches * self.batch
             if is_there and (growth.sealed or not stop_sealed):
                 return growth
-            following = await drive(mover.advance(growth), carrier)
+            following = await drive(mover.advance(growth), transport)
             if following is None:
                 return growth
             growth = following
 
 
-class HookedCarrier(MemoryCarrier):
-    """A carrier that waits for `before` ahead of each call, so that a test can move buckets between two steps."""
+class HookedTransport(MemoryTransport):
+    """A transport that waits for `before` ahead of each call, so that a test can move buckets between two steps."""
 
     def __init__(self, cluster: RebalancingCluster, before: Hook) -> None:
         super().__init__(cluster.network, "client")

@@ -1,4 +1,4 @@
-"""All three tiers in one process, over the in-memory carrier, also behind the blocking store."""
+"""All three tiers in one process, over the in-memory transport, also behind the blocking store."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class OpenTiers:
         self.cache = cache
         self.network = storage.network
         self.client = AsyncStore(
-            self.network.carrier("reader"), storage.topology, FixedSource(), settings=PATIENT, random=random
+            self.network.transport("reader"), storage.topology, FixedSource(), settings=PATIENT, random=random
         )
         self.view = View(
             storage.topology, now=asyncio.get_running_loop().time, random=random, settings=client_settings()

@@ -43,7 +43,7 @@ class ThreeTiers:
         self.cold = await self.storage.start_cold_group()
         self.cache = await self.storage.start_cache_node("cache-0-0", wall_us=lambda: NOW_US)
         self.store = AsyncStore(
-            self.storage.network.carrier("user"), self.storage.topology, FixedSource(), settings=PATIENT
+            self.storage.network.transport("user"), self.storage.topology, FixedSource(), settings=PATIENT
         )
         self.table = self.store.table("t")
         return self

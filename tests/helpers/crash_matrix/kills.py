@@ -126,7 +126,7 @@ def _end(when: str) -> None:
 def _run_and_die(folder: Path, config: Config, run: str, what: str, when: str) -> None:
     async def work() -> None:
         store = open_store(folder, config)
-        await drive(killed_at(script_of(store, run, 10**15), what, when), store.carrier)
+        await drive(killed_at(script_of(store, run, 10**15), what, when), store.transport)
 
     with (folder / f"{run}.log").open("w") as log:
         os.dup2(log.fileno(), sys.stderr.fileno())
@@ -150,15 +150,15 @@ async def _kill_all(folder: Path, config: Config, kills: list[tuple[str, str]], 
     rows = []
     try:
         await _fill(store, expected, 0)
-        await drive(script_of(store, "first", 10**15), store.carrier)
+        await drive(script_of(store, "first", 10**15), store.transport)
         for number, (what, when) in enumerate(kills, start=1):
             await _fill(store, expected, number)
             if what in ("fence buckets", "remove files"):  # an interrupted run has left a file
                 await _start(folder, config, f"before-{number}", "write links", BEFORE)
             status, said = await _start(folder, config, f"killed-{number}", what, when)
             wrong = await _differs(store, expected)
-            report = await drive(script_of(store, f"next-{number}", 10**15), store.carrier)
-            last = await drive(script_of(store, f"last-{number}", 10**15), store.carrier)
+            report = await drive(script_of(store, f"next-{number}", 10**15), store.transport)
+            last = await drive(script_of(store, f"last-{number}", 10**15), store.transport)
             wrong = wrong or "; ".join(report.errors + last.errors) or await _differs(store, expected)
             named = await _named(store)
             wrong = wrong or await asyncio.to_thread(_garbage, folder, config, named, minio) or said[-300:]
@@ -200,7 +200,7 @@ async def _differs(store: AsyncStore, expected: dict[tuple[str, int], bytes]) ->
 
 async def _named(store: AsyncStore) -> set[str]:
     """Return the files that links refer to."""
-    found = await drive(strong_links(store.view, range(small_config().buckets), settings()), store.carrier)
+    found = await drive(strong_links(store.view, range(small_config().buckets), settings()), store.transport)
     return {block.file for links in found.values() for link in links for block in link.blocks}
 
 

@@ -101,7 +101,7 @@ async def _described(world: SinkWorld) -> list[str]:
     """Return the steps of a run without an accident."""
     await world.start()
     try:
-        run, steps = Stepper(world.script(settings=_SETTINGS), world.network.carrier("sink")), []
+        run, steps = Stepper(world.script(settings=_SETTINGS), world.network.transport("sink")), []
         while run.report is None:
             steps.append(describe(run.effect))
             await run.step()
@@ -115,7 +115,7 @@ async def _one(prepared: SinkWorld, folder: Path, step: int, accident: str) -> S
     world = prepared.copy(folder)
     await world.start()
     try:
-        run = Stepper(world.script(settings=_SETTINGS), world.network.carrier("sink"))
+        run = Stepper(world.script(settings=_SETTINGS), world.network.transport("sink"))
         for _ in range(step - 1):
             await run.step()
             if run.report is not None:
@@ -142,7 +142,7 @@ async def _one(prepared: SinkWorld, folder: Path, step: int, accident: str) -> S
 
 async def _go_on(world: SinkWorld, run: Stepper, accident: str) -> SinkReport:
     """Continue after the accident, and return the report of the next run."""
-    following = Stepper(world.script(settings=_SETTINGS), world.network.carrier("next"))
+    following = Stepper(world.script(settings=_SETTINGS), world.network.transport("next"))
     if accident == ENDED:
         run.crash()
         return await following.finish()
@@ -201,7 +201,7 @@ async def _prepare(world: SinkWorld) -> None:
     for at in range(6):
         storage.put(b"owner-2", 3 + 9 * at, b"between", 2)
     await world.run(settings=_BEFORE)  # it replaces blocks
-    crashed = Stepper(world.script(settings=_BEFORE), world.network.carrier("crashed"))
+    crashed = Stepper(world.script(settings=_BEFORE), world.network.transport("crashed"))
     storage.put(b"owner-0", 2, b"late", 3)
     while describe(crashed.effect) != "write links":
         await crashed.step()

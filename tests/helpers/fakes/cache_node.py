@@ -26,7 +26,7 @@ class ModelNode:
         for node in self.world.cold:
             self.network.register(node.name, self._handler(partial(self.world.cold_answer, node)))
         options = {"budget_bytes": 1 << 20, "page_items": 8, "clock": asyncio.get_running_loop().time, **options}
-        self.service = CacheService("cache-0-0", 0, topology(groups=groups), self.network.carrier("cache"), **options)
+        self.service = CacheService("cache-0-0", 0, topology(groups=groups), self.network.transport("cache"), **options)
 
     def _handler(self, answer: Callable[[Message], Message]) -> Callable[[Message], Awaitable[Message]]:
         async def handle(message: Message) -> Message:

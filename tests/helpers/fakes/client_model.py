@@ -1,8 +1,8 @@
 """A small but faithful store for client tests: the nodes of one group, answering from one dict in memory.
 
 It keeps the contract of `Write` and of all reads (request ids, seen versions, conditions, atomic entries)
-over the memory carrier, without the machinery behind it. So a test sees how the client handles answers, rejections and
-time-outs.
+over the memory transport, without the machinery behind it. So a test sees how the client handles answers, rejections
+and time-outs.
 """
 
 from __future__ import annotations
@@ -266,6 +266,6 @@ def open_store(fault: Fault | None = None) -> tuple[Store, ModelStore]:
         model = ModelStore(make_topology())
         model.fault = fault
         models.append(model)
-        return AsyncStore(model.network.carrier("client"), make_topology(), FixedSource(), settings=client_settings())
+        return AsyncStore(model.network.transport("client"), make_topology(), FixedSource(), settings=client_settings())
 
     return Store.open(connect), models[0]

@@ -1,4 +1,4 @@
-"""A small node behind the direct carrier, and helpers to communicate with it."""
+"""A small node behind the direct transport, and helpers to communicate with it."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any
 
 from support.waiting import TIMEOUT_S
 from timetier.cluster.errors import VersionConflict
-from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer, host_id
-from timetier.cluster.infra.carriers.handshake import ClientHandshake
+from timetier.cluster.infra.transports.direct import DirectServer, DirectTransport, host_id
+from timetier.cluster.infra.transports.handshake import ClientHandshake
 from timetier.cluster.model.messages import (
     BlockBytes,
     FileList,
@@ -66,14 +66,14 @@ async def serve(node: Node, listen: dict[str, Any], **settings: Any) -> AsyncIte
 
 
 @asynccontextmanager
-async def connect(address: Address, secret: bytes = SECRET, **settings: Any) -> AsyncIterator[DirectCarrier]:
+async def connect(address: Address, secret: bytes = SECRET, **settings: Any) -> AsyncIterator[DirectTransport]:
     # These tests make one attempt, where clients retry. A busy machine may stall it for longer than the default.
-    carrier = DirectCarrier(secret, host_id=host_id(), **{"connect_timeout_s": TIMEOUT_S, **settings})
-    carrier.update({NODE: address})
+    transport = DirectTransport(secret, host_id=host_id(), **{"connect_timeout_s": TIMEOUT_S, **settings})
+    transport.update({NODE: address})
     try:
-        yield carrier
+        yield transport
     finally:
-        await carrier.close()
+        await transport.close()
 
 
 new_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop  # see the fixture `each_loop`
@@ -117,5 +117,5 @@ async def is_closed(reader: asyncio.StreamReader) -> bool:
     return reader.at_eof()
 
 
-def figure(server: DirectServer | DirectCarrier, name: str) -> float:
+def figure(server: DirectServer | DirectTransport, name: str) -> float:
     return server.counters.read().get(name, 0)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from timetier.cluster.errors import ProtocolError
-from timetier.cluster.infra.carriers.base import CallError, Handler, Then, answer_frame, begin_task, decode_answer
+from timetier.cluster.infra.transports.base import CallError, Handler, Then, answer_frame, begin_task, decode_answer
 from timetier.cluster.model.messages import Message, encode
 from timetier.cluster.model.placement.address import Address
 
@@ -49,9 +49,9 @@ class MemoryNetwork:
         """Set the handler of the node `name`, also after a `kill`."""
         self._handlers[name] = handler
 
-    def carrier(self, name: str) -> MemoryCarrier:
-        """Return the carrier of the node or client `name`."""
-        return MemoryCarrier(self, name)
+    def transport(self, name: str) -> MemoryTransport:
+        """Return the transport of the node or client `name`."""
+        return MemoryTransport(self, name)
 
     def cut(self, a: str, b: str) -> None:
         """End the connection of two nodes and prevent new ones."""
@@ -85,7 +85,7 @@ class MemoryNetwork:
             elif exchange.source == name:
                 self._lose(exchange, f"{name} was killed")
 
-    # ------------------------------------------------------------ used by the carriers
+    # ------------------------------------------------------------ used by the transports
 
     def unreachable(self, source: str, target: str) -> str | None:
         """Return why no connection is possible, or None if one is."""
@@ -101,10 +101,10 @@ class MemoryNetwork:
         self._go_on(exchange)
 
     def end_calls(self, source: str) -> None:
-        """Fail the calls of a carrier that closes."""
+        """Fail the calls of a transport that closes."""
         for exchange in list(self._under_way):
             if exchange.source == source:
-                self._lose(exchange, "the carrier is closed")
+                self._lose(exchange, "the transport is closed")
 
     def _lose(self, exchange: _Exchange, reason: str) -> None:
         """Drop an exchange; its handler continues to run."""
@@ -153,8 +153,8 @@ class MemoryNetwork:
             exchange.fail(f"the connection to {exchange.target} ended: {error}")
 
 
-class MemoryCarrier:
-    """A `Carrier` on a `MemoryNetwork`."""
+class MemoryTransport:
+    """A `Transport` on a `MemoryNetwork`."""
 
     def __init__(self, network: MemoryNetwork, name: str) -> None:
         self._network = network
@@ -164,7 +164,7 @@ class MemoryCarrier:
     async def call(self, node: str, message: Message, timeout_s: float) -> Message:
         """Return the response of `node`. Raises CallError if there is none in time."""
         frame = encode(message)
-        reason = "the carrier is closed" if self._closed else self._network.unreachable(self._name, node)
+        reason = "the transport is closed" if self._closed else self._network.unreachable(self._name, node)
         if reason is not None:
             raise CallError(reason, sent=False)
         answer: asyncio.Future[Message] = asyncio.get_running_loop().create_future()

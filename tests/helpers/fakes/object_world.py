@@ -88,8 +88,8 @@ class ObjectWorld(SinkWorld):
                     continue
                 if shape.prefix_of(group) is None:
                     on_disks = partial(ColdService, disks=2, read_threads=1, files=self.file_access)
-                    carrier = self.network.carrier(name)
-                    node = on_disks(name, group, replica, self.folder / name, shape, carrier, counters=Counters())
+                    transport = self.network.transport(name)
+                    node = on_disks(name, group, replica, self.folder / name, shape, transport, counters=Counters())
                 else:
                     node = ObjectColdService(
                         name, group, shape, store, counters=Counters(), clock=self.clock, wall_s=self.wall_s

@@ -12,10 +12,10 @@ from clusters.many_groups import ManyGroups
 from timetier.cluster.infra.scripting.shares import Connection, Runner, Share, Site
 from timetier.cluster.model.messages import Message
 
-from fakes.memory_network import MemoryCarrier
+from fakes.memory_network import MemoryTransport
 
 
-class PausingCarrier(MemoryCarrier):
+class PausingTransport(MemoryTransport):
     """Holds back all calls from the first for which `pauses_at` is true, until `goes_on` is set."""
 
     def __init__(self, cluster: ManyGroups, name: str, pauses_at: Callable[[Message], bool]) -> None:
@@ -42,7 +42,7 @@ class PickledTasks(Runner):
         super().__init__(Connection(cluster.store.view, cluster.client))
         self.names: list[str] = []
         self.zombie: asyncio.Task[Any] | None = None
-        self.paused = PausingCarrier(cluster, "zombie", pauses_at)
+        self.paused = PausingTransport(cluster, "zombie", pauses_at)
         self.repeats = True
         self._cluster = cluster
         self._victim = victim
@@ -71,10 +71,10 @@ class PickledTasks(Runner):
             await asyncio.Event().wait()
         return await self._task(share, 1, portion, self._cluster.client)
 
-    async def _task(self, share: Share[Any], attempt: int, portion: float, carrier: MemoryCarrier) -> Any:
+    async def _task(self, share: Share[Any], attempt: int, portion: float, transport: MemoryTransport) -> Any:
         work, needs = pickle.loads(pickle.dumps((share.work, share.needs)))
         for need in needs:
             need()
-        connection = Connection(self._cluster.connect().view, carrier)
+        connection = Connection(self._cluster.connect().view, transport)
         site = Site(connection, share.on_progress, share.on_output, lambda: portion, attempt, is_task=True)
         return pickle.loads(pickle.dumps(await work(site)))

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Any
 
 from timetier.cluster.base.support.counters import Counters
-from timetier.cluster.infra.carriers.base import CallError, Carrier
 from timetier.cluster.infra.scripting.drive import drive
 from timetier.cluster.infra.scripting.effects import Call, CallFailed, Script, Sleep
+from timetier.cluster.infra.transports.base import CallError, Transport
 from timetier.cluster.model.blocks.block import DecodedBlock, decode_block, verify
 from timetier.cluster.model.blocks.link import Block
 from timetier.cluster.model.keys import MAX_TIMESTAMP, bucket_of, is_system
@@ -81,7 +81,7 @@ class SinkWorld:
                 self.network.register(node, partial(self.storage.handle, group))
             for replica in range(3):
                 name = self.shape.cold_node(group, replica)
-                carrier = self.network.carrier(name)
+                transport = self.network.transport(name)
                 node_folder = self.folder / name
                 self.cold[name] = ColdService(
                     name,
@@ -89,7 +89,7 @@ class SinkWorld:
                     replica,
                     node_folder,
                     self.shape,
-                    carrier,
+                    transport,
                     disks=2,
                     read_threads=1,
                     counters=Counters(),
@@ -153,7 +153,7 @@ class SinkWorld:
         return sink(view_of(self.shape, number), [task], **settled)
 
     async def run(self, **options: Any) -> SinkReport:
-        return await drive(self.script(**options), self.network.carrier("sink"))
+        return await drive(self.script(**options), self.network.transport("sink"))
 
     def check(self) -> None:
         assert self.visible() == self.expected
@@ -169,11 +169,11 @@ class UnsyncedFiles(SystemFiles):
 class Stepper:
     """A run that advances effect by effect. `report`: set once it has ended."""
 
-    def __init__(self, script: Script[SinkReport], carrier: Carrier) -> None:
+    def __init__(self, script: Script[SinkReport], transport: Transport) -> None:
         self.report: SinkReport | None = None
         self.effect: list[Call] | Sleep = next(script)
         self._script = script
-        self._carrier = carrier
+        self._transport = transport
 
     async def perform(self) -> list[Message | CallFailed] | float:
         """Execute the current effect; the run need not receive the results."""
@@ -182,7 +182,7 @@ class Stepper:
         results: list[Message | CallFailed] = []
         for call in self.effect:
             try:
-                results.append(await self._carrier.call(call.node, call.message, call.timeout_s))
+                results.append(await self._transport.call(call.node, call.message, call.timeout_s))
             except CallError as error:
                 results.append(CallFailed(call.node, error.message, error.sent))
         return results
@@ -240,9 +240,9 @@ def is_link_write(message: Message) -> bool:
     return isinstance(message, Write) and is_system(message.timelines[0])
 
 
-async def answers(carrier: Carrier, effect: list[Call] | Sleep) -> list[Message] | float:
+async def answers(transport: Transport, effect: list[Call] | Sleep) -> list[Message] | float:
     """Return the results of a script's calls, or the time after its pause."""
     if isinstance(effect, Sleep):
         await asyncio.sleep(effect.seconds)
         return asyncio.get_running_loop().time()
-    return [await carrier.call(call.node, call.message, call.timeout_s) for call in effect]
+    return [await transport.call(call.node, call.message, call.timeout_s) for call in effect]

@@ -10,7 +10,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 
 from simulation.environment.loop import WORLD, SimLoop
-from timetier.cluster.infra.carriers.base import CallError, Then
+from timetier.cluster.infra.transports.base import CallError, Then
 from timetier.cluster.model.messages import (
     AskSame,
     AskVersions,
@@ -35,7 +35,7 @@ BYTE_US = 0.003  # to read, send and receive one byte of an answer
 
 
 class SlowNodes:
-    """Implements `Carrier`: the connection to the storage nodes of a `ModelGroup`, which are `times` slower than usual.
+    """Implements `Transport`: the connection to the storage nodes of a `ModelGroup`, which are `times` slower than usual.
 
     `asked`: number of timelines requested, by kind of request. `silent`: nodes that do not answer. `busy_s`: total
     working time of all nodes.

@@ -17,8 +17,8 @@ from support.waiting import until
 from timetier.cluster.api.client.loop_thread import LoopThread
 from timetier.cluster.api.client.store import AsyncStore
 from timetier.cluster.api.client.sync_store import Store
-from timetier.cluster.infra.carriers.blocking import BlockingConnections
-from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer, NodeTls, host_id
+from timetier.cluster.infra.transports.blocking import BlockingConnections
+from timetier.cluster.infra.transports.direct import DirectServer, DirectTransport, NodeTls, host_id
 from timetier.cluster.model.messages import Message
 
 from fakes.client_model import FixedSource, ModelStore, make_topology
@@ -63,8 +63,8 @@ class SocketModel:
     async def connect(self, **settings: Any) -> Client:
         tls = NodeTls(ssl.create_default_context(cafile=self._pem)) if self.way == "tls" else None
         host = host_id() if self.way == "unix" else "another machine"
-        carrier = DirectCarrier(SECRET, host_id=host, tls=tls, compress=self.way == "compressed")
-        client = Client(carrier, self.topology, FixedSource(), settings=client_settings(**settings))
+        transport = DirectTransport(SECRET, host_id=host, tls=tls, compress=self.way == "compressed")
+        client = Client(transport, self.topology, FixedSource(), settings=client_settings(**settings))
         client.nodes = self
         return client
 

@@ -9,6 +9,7 @@ For each line of input it waits until all ways have made progress, and prints it
 from __future__ import annotations
 
 import asyncio
+import inspect
 import json
 import sys
 import time
@@ -55,7 +56,9 @@ class Load:
     async def _connect(self, way: str) -> Any:
         if way == "http":
             return await timetier.connect_async(self._url, token=self._token)
-        return await connect_async(carrier="ray" if way == "ray" else "direct")
+        parameter = "carrier" if "carrier" in inspect.signature(connect_async).parameters else "transport"  # as in 0.9
+        options: dict[str, Any] = {parameter: "ray" if way == "ray" else "direct"}
+        return await connect_async(**options)
 
     async def _call(self, way: str, call: Awaitable[Any]) -> Any:
         began = time.monotonic()

@@ -34,9 +34,9 @@ from timetier.cluster.api.client.store import AsyncStore
 from timetier.cluster.api.client.table import AsyncTable
 from timetier.cluster.base.support.counters import Counters
 from timetier.cluster.errors import TimeTierError
-from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer, host_id
 from timetier.cluster.infra.folders.folder_identity import has_identity, open_identity
 from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.infra.transports.direct import DirectServer, DirectTransport, host_id
 from timetier.cluster.model.config.model import StorageConfig
 from timetier.cluster.model.keys import timeline_key
 from timetier.cluster.model.messages import AskVersions, Message, Status, StatusRequest, Versions, unpack_i64
@@ -79,8 +79,8 @@ async def run_node(folder: Path, replica: int, *, wiped: bool, keep: int) -> Non
     """
     topology = make_topology(folder)
     name = f"storage-0-{replica}"
-    carrier = DirectCarrier(SECRET, host_id=host_id())
-    carrier.update(topology.addresses)
+    transport = DirectTransport(SECRET, host_id=host_id())
+    transport.update(topology.addresses)
     home = folder / name
     may_format = not (wiped or has_identity(home))
     identity = open_identity(home, topology.cluster_id, name, may_format=may_format, may_learn=wiped)
@@ -92,7 +92,7 @@ async def run_node(folder: Path, replica: int, *, wiped: bool, keep: int) -> Non
         folder=home,
         identity=identity,
         topology=topology,
-        carrier=carrier,
+        transport=transport,
         config=StorageConfig(log_keep_entries=keep, request_id_entries=min(keep, REQUEST_IDS)),
         counters=counters,
         seed=replica,
@@ -113,7 +113,7 @@ async def run_node(folder: Path, replica: int, *, wiped: bool, keep: int) -> Non
     await ended.wait()
     await server.stop()
     await service.stop()
-    await carrier.close()
+    await transport.close()
 
 
 class Nodes:
@@ -242,7 +242,7 @@ class NoSource:
 @contextlib.asynccontextmanager
 async def open_store(topology: Topology) -> AsyncIterator[AsyncStore]:
     async with AsyncStore(
-        DirectCarrier(SECRET, host_id=host_id()), topology, NoSource(), settings=client_settings()
+        DirectTransport(SECRET, host_id=host_id()), topology, NoSource(), settings=client_settings()
     ) as store:
         yield store
 
@@ -286,7 +286,7 @@ async def make_long(store: AsyncStore, entries: int) -> None:
 
 async def status_of(store: AsyncStore, replica: int) -> dict[str, Any]:
     try:
-        answer = await store.carrier.call(f"storage-0-{replica}", StatusRequest(), 2.0)
+        answer = await store.transport.call(f"storage-0-{replica}", StatusRequest(), 2.0)
     except Exception as error:  # it is not running yet
         return {"state": "away", "reason": str(error)}
     assert isinstance(answer, Status)
@@ -307,7 +307,7 @@ async def versions_of(store: AsyncStore, replica: int, timelines: list[bytes]) -
     found: list[int] = []
     for start in range(0, len(timelines), QUESTION):
         question = AskVersions(timelines[start : start + QUESTION])
-        answer = await store.carrier.call(f"storage-0-{replica}", question, 10.0)
+        answer = await store.transport.call(f"storage-0-{replica}", question, 10.0)
         assert isinstance(answer, Versions), answer
         found += unpack_i64(answer.chosen)
     return found
@@ -380,7 +380,7 @@ async def measure(
             await until_current(store, away, targets, timeout_s)
             current_s = time.monotonic() - began_s
             load.begin("verifying")
-            report = await drive(verify_replicas(Routing(topology), settings=VerifySettings()), store.carrier)
+            report = await drive(verify_replicas(Routing(topology), settings=VerifySettings()), store.transport)
             load.begin("afterwards")
             await asyncio.sleep(steady_s)
             await load.stop()

@@ -92,8 +92,8 @@ def gateway_of(tiers: BlockingTiers, **config: Any) -> Iterator[ServedGateway]:
     """Serve one more gateway of a cluster, on a free port. `config`: fields of `GatewayConfig`."""
 
     async def start() -> tuple[AsyncStore, Gateway, int]:
-        carrier = tiers.tiers.network.carrier(f"gateway-{next(_numbers)}")
-        store = AsyncStore(carrier, tiers.tiers.storage.topology, FixedSource(), settings=PATIENT)
+        transport = tiers.tiers.network.transport(f"gateway-{next(_numbers)}")
+        store = AsyncStore(transport, tiers.tiers.storage.topology, FixedSource(), settings=PATIENT)
         server = Gateway(store, GatewayConfig(**{"port": 0, **config}))
         return store, server, await server.start()
 

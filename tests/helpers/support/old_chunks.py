@@ -98,4 +98,4 @@ def _timeline(table: Table, owner: str) -> bytes:
 
 def _run(table: Table, script: Any, *arguments: Any) -> Any:
     store: Any = table.asynchronous.store
-    return table.store.run(drive(script(store.view, *arguments, 30.0), store.carrier))
+    return table.store.run(drive(script(store.view, *arguments, 30.0), store.transport))

@@ -24,8 +24,8 @@ from timetier.actors.control.restart import restart_cluster
 from timetier.actors.lifecycle.actor_calls import call_actor, current_topology, running_router
 from timetier.actors.monitoring.status import cluster_status
 from timetier.cluster.errors import ConfigError
-from timetier.cluster.infra.carriers.base import CallError
-from timetier.cluster.infra.carriers.direct import DirectCarrier, host_id
+from timetier.cluster.infra.transports.base import CallError
+from timetier.cluster.infra.transports.direct import DirectTransport, host_id
 from timetier.cluster.model.config.model import Config, load_config
 from timetier.cluster.model.messages import Ping
 from timetier.cluster.model.placement.topology import Topology
@@ -109,14 +109,14 @@ def opened_by(topology: Topology, secret: str) -> list[str]:
     """Return the nodes that accept a secret."""
 
     async def ask() -> list[str]:
-        carrier = DirectCarrier(bytes.fromhex(secret), host_id=host_id())
-        carrier.update(topology.addresses)
+        transport = DirectTransport(bytes.fromhex(secret), host_id=host_id())
+        transport.update(topology.addresses)
         found = []
         for name in topology.node_names():
             with contextlib.suppress(CallError):
-                await carrier.call(name, Ping(), 30)
+                await transport.call(name, Ping(), 30)
                 found.append(name)
-        await carrier.close()
+        await transport.close()
         return found
 
     return asyncio.run(ask())

@@ -52,7 +52,7 @@ async def write_files() -> None:
         data = cold_file(file)
         for replica in range(3):
             message = FileWrite(file, disk, 0, data, True, checksum(data))
-            answer = await store.carrier.call(f"cold-0-{replica}", message, 10.0)
+            answer = await store.transport.call(f"cold-0-{replica}", message, 10.0)
             assert isinstance(answer, FileWritten), answer
     await store.close()
 

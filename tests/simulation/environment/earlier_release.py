@@ -19,17 +19,18 @@ import msgspec
 from timetier.benchmarks.harness.layouts import name_in
 from timetier.cluster import errors
 from timetier.cluster.api.client.batches import Batch
-from timetier.cluster.infra.carriers.base import Then, begin_task
+from timetier.cluster.infra.transports.base import Then, begin_task
 from timetier.cluster.model import messages
 from timetier.cluster.model.messages import Message
 from timetier.cluster.model.placement.topology import Topology
 
-from .network import SimCarrier
+from .network import SimTransport
 
 source = Path(__file__).parents[3]
 """The folder of the earlier package. Set it before the first run; by default this release takes both parts."""
 
 _NAME = "timetier.earlier"  # below the package, so that its log lines reach the trace
+_PARAMETERS = {"transport": "carrier"}  # their names here, and there
 _PROGRAMS = (
     *("nodes.storage.service", "nodes.cache.service", "nodes.cold.service", "nodes.cold.object_service"),
     "api.client.store",
@@ -81,7 +82,7 @@ class EarlierRelease:
 
         class Translated(base):  # type: ignore[misc, valid-type]
             def __init__(self, *arguments: Any, **named: Any) -> None:
-                named = {name: release.read(value) for name, value in named.items()}
+                named = {_PARAMETERS.get(name, name): release.read(value) for name, value in named.items()}
                 super().__init__(*map(release.read, arguments), **named)
 
             async def handle(self, message: Any) -> Any:
@@ -94,9 +95,9 @@ class EarlierRelease:
         return Translated
 
     def read(self, value: Any) -> Any:
-        """Return a message, a topology or a carrier as the earlier release sees it, and anything else as it is."""
-        if isinstance(value, SimCarrier):
-            return _Carrier(self, value)
+        """Return a message, a topology or a transport as the earlier release sees it, and anything else as it is."""
+        if isinstance(value, SimTransport):
+            return _Transport(self, value)
         if isinstance(value, Topology):
             kind = module("model.placement.topology").Topology
             return msgspec.msgpack.decode(msgspec.msgpack.encode(value), type=kind)
@@ -117,8 +118,8 @@ class EarlierRelease:
         return messages.decode(self._codec.encode(message))
 
 
-class _Carrier:
-    def __init__(self, release: EarlierRelease, inner: SimCarrier) -> None:
+class _Transport:
+    def __init__(self, release: EarlierRelease, inner: SimTransport) -> None:
         self._release, self._inner = release, inner
         self.update, self.close = inner.update, inner.close
 

@@ -2,7 +2,7 @@
 
 Frames are delayed, dropped, duplicated and reordered; links may be cut in one or both directions, or slow. A frame
 whose sender has crashed since still arrives, and one sent to a crashed life reaches its successor: this is worse than
-any real carrier, so what holds here holds there. Only the guarantee of every carrier is kept: the frame of a call
+any real transport, so what holds here holds there. Only the guarantee of every transport is kept: the frame of a call
 arrives at most once.
 """
 
@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from random import Random
 
 from timetier.cluster.errors import ProtocolError
-from timetier.cluster.infra.carriers.base import (
+from timetier.cluster.infra.transports.base import (
     CallError,
     Handler,
     Then,
@@ -82,9 +82,9 @@ class SimNetwork:
         """Make `handler` answer for the node of this life from now on."""
         self._doors[life.name] = life, handler
 
-    def carrier(self, life: Life) -> SimCarrier:
-        """Return the carrier of one process."""
-        return SimCarrier(self, self._loop, life)
+    def transport(self, life: Life) -> SimTransport:
+        """Return the transport of one process."""
+        return SimTransport(self, self._loop, life)
 
     # ------------------------------------------------------------ faults
 
@@ -109,7 +109,7 @@ class SimNetwork:
         self._slow.clear()
         self.weather = CALM
 
-    # ------------------------------------------------------------ for the carriers
+    # ------------------------------------------------------------ for the transports
 
     def refusal(self, source: str, target: str) -> str | None:
         """Return why no connection can be established, None if the frame may be sent.
@@ -188,8 +188,8 @@ class SimNetwork:
             exchange.fail(f"the connection to {exchange.target} ended: {error}")
 
 
-class SimCarrier:
-    """Implements `Carrier` for one life."""
+class SimTransport:
+    """Implements `Transport` for one life."""
 
     def __init__(self, network: SimNetwork, loop: SimLoop, life: Life) -> None:
         self._network = network
@@ -201,7 +201,7 @@ class SimCarrier:
     async def call(self, node: str, message: Message, timeout_s: float) -> Message:
         """Return the answer of `node`. Raises CallError if none arrives in time."""
         frame = encode(message)
-        reason = "the carrier is closed" if self._closed else self._network.refusal(self._life.name, node)
+        reason = "the transport is closed" if self._closed else self._network.refusal(self._life.name, node)
         if reason is not None:
             raise CallError(reason, sent=False)
         answer: asyncio.Future[Message] = self._loop.create_future()

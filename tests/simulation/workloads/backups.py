@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pyarrow.fs
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.infra.carriers.base import Then
+from timetier.cluster.infra.transports.base import Then
 from timetier.cluster.model.messages import BeginCut, DumpCut, Message
 from timetier.cluster.operations.backup.archive.format import Manifest
 from timetier.cluster.operations.backup.archive.reader import find_backup
@@ -51,10 +51,10 @@ class Backups:
         self._begun += 1
         name, began_s = f"backup-{self._begun}", world.loop.now
         calls = SinkSettings(scan_bytes=random.choice([1, 1, 1_000, 1 << 20]), call_timeout_s=0.3, back_off_s=0.05)
-        carrier: Any = _Hesitant(store.carrier, random)
-        taking = take_backup(store.view, carrier, self._target, name, settings=BackupSettings(calls=calls))
+        transport: Any = _Hesitant(store.transport, random)
+        taking = take_backup(store.view, transport, self._target, name, settings=BackupSettings(calls=calls))
         if world.plan.shape.spares_links:  # losses last until an operator accepts them, and the command does not wait
-            taking = unless_held_up(taking, store.view, store.carrier)
+            taking = unless_held_up(taking, store.view, store.transport)
         try:
             await taking
         except Unavailable as error:
@@ -73,14 +73,14 @@ class Backups:
 
 
 class _Hesitant:
-    """A carrier that lets writers come between the replicas of a cut, and sinks and collectors between its pages."""
+    """A transport that lets writers come between the replicas of a cut, and sinks and collectors between its pages."""
 
-    def __init__(self, carrier: Any, random: Random) -> None:
-        self._carrier = carrier
+    def __init__(self, transport: Any, random: Random) -> None:
+        self._transport = transport
         self._random = random
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._carrier, name)
+        return getattr(self._transport, name)
 
     def begin(self, node: str, message: Message, timeout_s: float, then: Then) -> None:
         pause_s = 0.0
@@ -88,4 +88,4 @@ class _Hesitant:
             pause_s = self._random.uniform(0.0, 0.3 if self._random.random() < 0.05 else 0.05)  # or outlasts a hold
         elif isinstance(message, DumpCut) and self._random.random() < 0.05:
             pause_s = self._random.uniform(0.0, 0.6)
-        asyncio.get_running_loop().call_later(pause_s, self._carrier.begin, node, message, timeout_s, then)
+        asyncio.get_running_loop().call_later(pause_s, self._transport.begin, node, message, timeout_s, then)

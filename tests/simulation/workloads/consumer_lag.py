@@ -45,7 +45,7 @@ class LagObserver:
         while True:
             await asyncio.sleep(self._random.uniform(0.2, 1.0) * max(1.0, self._world.loop.now / 5))
             with suppress(Unavailable, OtherGeneration):
-                await drive(self._check(store.view), store.carrier)
+                await drive(self._check(store.view), store.transport)
 
     def _check(self, view: Any) -> Script[None]:
         world, group = self._world, Group(view, TABLE, "g")

@@ -133,11 +133,11 @@ class Jobs:
         if world.plan.shape.in_shares:
             has_faults = name.removeprefix("sink-").isdigit() and not world.plan.shape.stays_down  # else it is at rest
             tasks = SimulatedTasks(self, store, name, random, has_faults=has_faults, stall_s=stall_s)
-            absent = await drive(find_absent(store.view, settings), store.carrier)
+            absent = await drive(find_absent(store.view, settings), store.transport)
             report = await sink_in_shares(tasks, [task], work=work, absent=absent, **common)
         else:
             script = sink_script.sink(store.view, [task], **work._asdict(), **common)
-            report = await drive(with_stalls(script, stall_s) if stall_s else script, store.carrier)
+            report = await drive(with_stalls(script, stall_s) if stall_s else script, store.transport)
         world.trace.note(name, f"ends: {report.to_json()}")
         self.sink_reports.append(report)
         world.counters["merged windows"] += report.merged_windows
@@ -212,12 +212,12 @@ class Jobs:
             try:
                 mover = _DyingMover(store.view, settings, killed_at, end)
                 if to is not None:
-                    last, _ = await drive(read_rebalancing(store.view), store.carrier)
-                    before = [] if last is None or not last.sealed else [move_buckets(mover, store.carrier, publish)]
+                    last, _ = await drive(read_rebalancing(store.view), store.transport)
+                    before = [] if last is None or not last.sealed else [move_buckets(mover, store.transport, publish)]
                     # Like the actor that moves buckets: whoever has sealed this batch may be dead.
-                    growth, *_ = await asyncio.gather(drive(change(store.view, to), store.carrier), *before)
+                    growth, *_ = await asyncio.gather(drive(change(store.view, to), store.transport), *before)
                     self._world.trace.note(name, f"begins {growth}")
-                last = await move_buckets(mover, store.carrier, publish)
+                last = await move_buckets(mover, store.transport, publish)
                 self._world.trace.note(name, f"has moved {last}")
             except (Unavailable, InvalidRequest) as error:
                 self._world.trace.note(name, f"gives up: {error}")
@@ -235,7 +235,7 @@ class Jobs:
                 growth = self._world.topology.growth
                 if growth is not None and growth.is_under_way and not growth.paused:
                     try:
-                        await finish_steps(Mover(store.view), store.carrier, publish)
+                        await finish_steps(Mover(store.view), store.transport, publish)
                     except (Unavailable, ProtocolError) as error:
                         self._world.trace.note(name, f"gives up: {error}")
                 await asyncio.sleep(random.uniform(0.0, 0.2))
@@ -250,7 +250,7 @@ class Jobs:
     async def _move_blocks(self, store: Any, name: str, random: Any) -> None:
         growth = store.view.routing.topology.cold_growth
         now_us, settings = self._world.wall_us(name), self._sink_settings(random)
-        report = await drive(move_blocks(store.view, run=name, now_us=now_us, settings=settings), store.carrier)
+        report = await drive(move_blocks(store.view, run=name, now_us=now_us, settings=settings), store.transport)
         self._world.trace.note(name, f"ends: {report}")
         if report.is_done and growth is not None:
             self._world.finish_cold(growth.version)
@@ -272,7 +272,7 @@ class Jobs:
             await until(lambda: all(node.service is not None for node in world.nodes.values() if node.tier == "cold"))
             try:
                 if url:
-                    await drive(check_prefix(store.view, self._sink_settings(random), start), store.carrier)
+                    await drive(check_prefix(store.view, self._sink_settings(random), start), store.transport)
             except Unavailable as error:
                 world.trace.note(name, f"gives up: {error}")
                 return
@@ -294,9 +294,9 @@ class Jobs:
             view, settings = store.view, self._sink_settings(random)
             try:
                 if adopt:
-                    await drive(claim_prefix(view, settings, 0, adopt=True), store.carrier)
+                    await drive(claim_prefix(view, settings, 0, adopt=True), store.transport)
                 else:
-                    await drive(check_prefix(view, settings, 0), store.carrier)
+                    await drive(check_prefix(view, settings, 0), store.transport)
                 then()
             except TimeTierError as error:
                 self._world.trace.note(name, f"gives up: {error}")
@@ -310,7 +310,7 @@ class Jobs:
             while self._world.has_new_folder:
                 await asyncio.sleep(10 * POLL_S)
                 with contextlib.suppress(Unavailable):
-                    if await drive(follow_folders(store.view, self._sink_settings(random)), store.carrier):
+                    if await drive(follow_folders(store.view, self._sink_settings(random)), store.transport):
                         self._world.has_new_folder = False
 
         self._world.has_new_folder = True
@@ -351,16 +351,16 @@ class Jobs:
         """Open, read and check a cold dataset. Return whether it could be read."""
         checks, table = self._world.checks.datasets, TABLE.encode()
         settings = OverlaySettings(answer_bytes=300, call_timeout_s=0.3, settle_timeout_s=0.2)
-        source = BlockSource(store.view, store.carrier, _no_thread, table, host="no node's")
+        source = BlockSource(store.view, store.transport, _no_thread, table, host="no node's")
         began = checks.now()
         try:
-            fragments = await drive(live_blocks(store.view, table, settings), store.carrier)
+            fragments = await drive(live_blocks(store.view, table, settings), store.transport)
             taken = checks.now()
             blocks = [block for fragment in fragments for block in fragment.blocks()]
             found: list[bytes] = []
             for start in range(0, len(blocks), MAX_PARALLEL_READS):
                 part = blocks[start : start + MAX_PARALLEL_READS]
-                found += await drive(source._fetch(part, [""] * len(part)), store.carrier)
+                found += await drive(source._fetch(part, [""] * len(part)), store.transport)
         except Unavailable as error:
             self._world.trace.note(name, f"has no dataset: {error}")
             return False

@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 
 from timetier.cluster.errors import OutcomeUnknown
-from timetier.cluster.infra.carriers.base import Then
+from timetier.cluster.infra.transports.base import Then
 from timetier.cluster.model.keys import timeline_key
 from timetier.cluster.model.messages import PUT, WIPE, AskOwners, Message, Write
 
@@ -49,7 +49,7 @@ class KeyedDrop:
     ) -> None:
         await asyncio.sleep(delay_s)
         if stalls:
-            store.carrier = _Stalling(store.carrier, random)
+            store.transport = _Stalling(store.transport, random)
         try:
             answer = await store.drop_table(TABLE, idempotency_key=self._name)
         except OutcomeUnknown as error:
@@ -78,15 +78,15 @@ class KeyedDrop:
 
 
 class _Stalling:
-    """A carrier that now and then holds back all calls for long, mostly just as a listing or a wipe is to leave."""
+    """A transport that now and then holds back all calls for long, mostly just as a listing or a wipe is to leave."""
 
-    def __init__(self, carrier: Any, random: Random) -> None:
-        self._carrier = carrier
+    def __init__(self, transport: Any, random: Random) -> None:
+        self._transport = transport
         self._random = random
         self._until_s = 0.0
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._carrier, name)
+        return getattr(self._transport, name)
 
     def begin(self, node: str, message: Message, timeout_s: float, then: Then) -> None:
         loop = asyncio.get_running_loop()
@@ -94,4 +94,4 @@ class _Stalling:
         share = 0.4 if is_wipe else 0.1 if isinstance(message, AskOwners) else 0.0
         if loop.time() > self._until_s + _FREE_S and self._random.random() < share:
             self._until_s = loop.time() + self._random.uniform(0.05, 0.6)
-        loop.call_at(max(loop.time(), self._until_s), self._carrier.begin, node, message, timeout_s, then)
+        loop.call_at(max(loop.time(), self._until_s), self._transport.begin, node, message, timeout_s, then)

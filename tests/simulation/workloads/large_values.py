@@ -156,7 +156,7 @@ class LargeValueUsers:
         """Stop right after the commit, so that a collector has to search for the item. Then delete that."""
         store = table.store
         request = append_request(self._table.encode(), BUCKETS, 1_000_000, (OWNER, value, None), None)
-        await drive(_until_appended(upload.write_large(store.view, request, 1.0), request), store.carrier)
+        await drive(_until_appended(upload.write_large(store.view, request, 1.0), request), store.transport)
         await asyncio.sleep(random.uniform(0.0, 0.1))
         for key in filter(None, request.appended or ()):
             timestamp, item_id = split_item_key(key)
@@ -182,7 +182,7 @@ class LargeValueUsers:
         while await self._has_time(random):
             collector = Collector(store.view, 1.0, abandoned_s=random.choice([-1.0, 3_600.0]))
             with suppress(Unavailable, OutcomeUnknown):
-                await drive(_hesitant(collector.collect(self._table.encode()), random, *pauses), store.carrier)
+                await drive(_hesitant(collector.collect(self._table.encode()), random, *pauses), store.transport)
             self._world.counters["collected parts"] += collector.deleted_parts
 
     async def _back_up(self, backups: Backups, store: Any, random: Random, _end: object) -> None:
@@ -196,7 +196,7 @@ class LargeValueUsers:
         while await self._has_time(random):
             with suppress(Unavailable, OutcomeUnknown):
                 request = WriteRequest(system, bytes((PUT,)), [horizon_key(self._table.encode())], [future])
-                await drive(write_one(store.view, request, 1.0), store.carrier)
+                await drive(write_one(store.view, request, 1.0), store.transport)
             if await self._try_reset(store, random):
                 await asyncio.sleep(_WARNING_S)  # the next horizon would hide what a slow collector does
                 with suppress(Unavailable):
@@ -206,7 +206,7 @@ class LargeValueUsers:
 
     async def _try_reset(self, store: Any, random: Random) -> bool:
         try:
-            reset = await drive(_hesitant(lower_horizon(store.view, self._table), random, 0.0, 0.8), store.carrier)
+            reset = await drive(_hesitant(lower_horizon(store.view, self._table), random, 0.0, 0.8), store.transport)
         except (Unavailable, OutcomeUnknown) as error:
             self._world.trace.note("reset", f"gives up: {error}")
             return False
@@ -217,11 +217,11 @@ class LargeValueUsers:
         for _ in range(_ATTEMPTS_AT_REST):
             with suppress(Unavailable, OutcomeUnknown):
                 if self._has_resets:
-                    await drive(lower_horizon(store.view, self._table), store.carrier)
+                    await drive(lower_horizon(store.view, self._table), store.transport)
                 # These decide the last entries of both timelines, and bring all replicas up to date.
                 await store.table(self._table).put(OWNER, 0, heads.MARKER.ljust(heads.HEAD_BYTES))
                 await store.table(self._table).delete(OWNER, 0)
-                await drive(Collector(store.view, 2.0, abandoned_s=-1.0).collect(self._table.encode()), store.carrier)
+                await drive(Collector(store.view, 2.0, abandoned_s=-1.0).collect(self._table.encode()), store.transport)
                 await self._read_page(store)
                 self._check_results()
                 self._check_parts()
@@ -264,7 +264,7 @@ def _until_appended(script: Script[Any], request: WriteRequest) -> Script[None]:
 
 
 def _make_hesitant(store: Any, random: Random) -> None:
-    store.whole_values._run = lambda script: drive(_hesitant(script, random), store.carrier)
+    store.whole_values._run = lambda script: drive(_hesitant(script, random), store.transport)
 
 
 def _hesitant(script: Script[Any], random: Random, share: float = 0.15, deciding_s: float = 0.0) -> Script[Any]:

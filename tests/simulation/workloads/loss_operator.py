@@ -51,9 +51,9 @@ class LossOperator:
 
     async def _command(self, store: Any, _random: Random, _end: object) -> None:
         topology = store.view.routing.topology
-        report = await drive(find_losses(topology, accepts=True), store.carrier)
-        mending = await drive(mend_dependents(store.view, report.unmended), store.carrier)
-        unmarked = await drive(mark_mended(topology, mending.mended), store.carrier)
+        report = await drive(find_losses(topology, accepts=True), store.transport)
+        mending = await drive(mend_dependents(store.view, report.unmended), store.transport)
+        unmarked = await drive(mark_mended(topology, mending.mended), store.transport)
         self.report = report
         self.left = "" if report.ok and not (mending.failed or unmarked) else f"{report}, {mending.failed}, {unmarked}"
         self._world.trace.note("operator", f"{report}; {mending}")

@@ -80,7 +80,8 @@ class _Scanner:
         def read(run: Run) -> list[dict[str, Any]]:
             shape = module("access.datasets.dataset").DatasetColumns(access.policy, text=False, times=False)
             scan = scans.TableScan(access._replace(list_timelines=listing), run, shape)
-            scan.source = scans.BlockSource(store.view, store.carrier, run, TABLE.encode(), host="no node's")
+            transport = store.transport if hasattr(store, "transport") else store.carrier  # as in 0.9
+            scan.source = scans.BlockSource(store.view, transport, run, TABLE.encode(), host="no node's")
             return [row for batch in scan.stored(scans.Selection(None, *times)) for row in batch.to_pylist()]
 
         world, scans = self._world, module("access.datasets.whole_table")
@@ -104,7 +105,7 @@ class _Scanner:
             began = self._checks.now()
             script = list_timelines(store.view, TABLE.encode(), b"", bucket_prefix(0), 9, only_versions=only_versions)
             with suppress(Unavailable):
-                found, _ = await drive(script, store.carrier)
+                found, _ = await drive(script, store.transport)
                 self._checks.check_floors(self._name, began, {one.timeline: one.version for one in found})
 
         await asyncio.gather(*[listing(turn * 0.005, random.random() < 0.7) for turn in range(10)])

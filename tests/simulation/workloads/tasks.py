@@ -9,8 +9,8 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from timetier.cluster.infra.carriers.base import Then
 from timetier.cluster.infra.scripting.shares import Connection, Runner, Share, Site
+from timetier.cluster.infra.transports.base import Then
 from timetier.cluster.model.keys import is_system
 from timetier.cluster.model.messages import Message, Write
 
@@ -29,7 +29,7 @@ class SimulatedTasks(Runner):
     """`has_faults`: else each task starts at once and ends. `stall_s`: see `stalls.py`."""
 
     def __init__(self, jobs: Jobs, store: Any, name: str, random: Random, *, has_faults: bool, stall_s: float) -> None:
-        super().__init__(Connection(store.view, stalling(store.carrier, stall_s)))
+        super().__init__(Connection(store.view, stalling(store.transport, stall_s)))
         self._jobs = jobs
         self._name = name
         self._random = random
@@ -57,28 +57,28 @@ class SimulatedTasks(Runner):
 
     async def _task(self, work: bytes, attempt: int, late_s: float, results: list[Any], store: Any, *_: Any) -> None:
         await asyncio.sleep(late_s)
-        connection = Connection(store.view, stalling(store.carrier, self._stall_s))
+        connection = Connection(store.view, stalling(store.transport, self._stall_s))
         results.append(
             await pickle.loads(work)(Site(connection, attempt=attempt, is_task=True, delay_s=self._delay_s()))
         )
 
 
-def stalling(carrier: Any, stall_s: float) -> Any:
-    return _Stalling(carrier, stall_s) if stall_s else carrier
+def stalling(transport: Any, stall_s: float) -> Any:
+    return _Stalling(transport, stall_s) if stall_s else transport
 
 
 class _Stalling:
-    """A carrier that pauses before each write to a system timeline."""
+    """A transport that pauses before each write to a system timeline."""
 
-    def __init__(self, carrier: Any, stall_s: float) -> None:
-        self._carrier = carrier
+    def __init__(self, transport: Any, stall_s: float) -> None:
+        self._transport = transport
         self._stall_s = stall_s
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._carrier, name)
+        return getattr(self._transport, name)
 
     def begin(self, node: str, message: Message, timeout_s: float, then: Then) -> None:
         if isinstance(message, Write) and any(map(is_system, message.timelines)):
-            asyncio.get_running_loop().call_later(self._stall_s, self._carrier.begin, node, message, timeout_s, then)
+            asyncio.get_running_loop().call_later(self._stall_s, self._transport.begin, node, message, timeout_s, then)
         else:
-            self._carrier.begin(node, message, timeout_s, then)
+            self._transport.begin(node, message, timeout_s, then)

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from timetier.cluster.infra.carriers.base import CallError, Carrier
+from timetier.cluster.infra.transports.base import CallError, Transport
 from timetier.cluster.model.keys import (
     is_internal,
     is_system,
@@ -145,7 +145,7 @@ class Workload:
         async def look() -> bool:
             store = self._world.connect(life, random)
             session.open(store)
-            await self._settle_links(store.carrier)
+            await self._settle_links(store.transport)
             for number, owner in enumerate(owners):
                 key, value = (timestamp, b"audit"), f"audit.{number}".encode()
                 await session.do(PlannedOperation(-1, 0, 0, "put", (owner,), (key,), (value,)))
@@ -174,7 +174,7 @@ class Workload:
                 )
                 operation.arguments = Write(mutations, arguments.if_version, arguments.keep_last)
 
-    async def _settle_links(self, carrier: Carrier) -> None:
+    async def _settle_links(self, transport: Transport) -> None:
         """Settle the last entries of timelines that only the sink writes.
 
         If no replica knows that such an entry is chosen, this would otherwise stay open until the next run of the sink.
@@ -184,7 +184,7 @@ class Workload:
                 question = Settle([timeline], pack_i64([max(history.entries, default=0)]), 2_000)
                 for attempt in range(SETTLE_ATTEMPTS):  # some messages are lost even at rest, as on any network
                     with contextlib.suppress(CallError):
-                        await carrier.call(self._world.voters(timeline)[attempt % 3], question, 5.0)
+                        await transport.call(self._world.voters(timeline)[attempt % 3], question, 5.0)
                         break
 
     def _wiped(self, job: str, owner: str, since_s: float) -> None:

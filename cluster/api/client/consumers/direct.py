@@ -49,7 +49,7 @@ _PAGES_AT_ONCE = 25
 
 
 class DirectGroup:
-    """See `GroupCalls`. `run`: runs a script on the store's carrier. `list_changes`: see `AsyncStore`."""
+    """See `GroupCalls`. `run`: runs a script on the store's transport. `list_changes`: see `AsyncStore`."""
 
     most_scans: int | None = None
 

@@ -26,9 +26,9 @@ from ....access.requests.pages import Page
 from ....access.requests.read_requests import ItemResults, ReadQueries
 from ....access.requests.spans import TimelineSpan
 from ....errors import Unavailable
-from ....infra.carriers.base import Carrier
 from ....infra.scripting.drive import drive
 from ....infra.scripting.view import View
+from ....infra.transports.base import Transport
 from ....model.keys import item_key, owner_in
 from ....model.messages import DELETE, PUT, WatchedEntry
 from ....model.messages.deletion_summary import DeletionSummary
@@ -45,7 +45,7 @@ class _Store(Protocol):
     def view(self) -> View: ...
 
     @property
-    def carrier(self) -> Carrier: ...
+    def transport(self) -> Transport: ...
 
     async def read_span(self, span: TimelineSpan, limit: int, *, heads: bool = False) -> Page[Any]: ...
 
@@ -112,14 +112,14 @@ class NewerItems:
 
     async def _later_spans(self, timeline: bytes, owner: bytes, position: int, version: int) -> list[tuple[int, int]]:
         script = later_spans(self._store.view, Place(owner, timeline, position), version)
-        return await drive(script, self._store.carrier)
+        return await drive(script, self._store.transport)
 
     async def _logs_if_only_added(self, place: Place, version: int) -> _Logs | None:
         """Return None unless rule 2 holds up to a version or further. Raises Unavailable."""
         for pause_s in _PAUSES_S:
             await asyncio.sleep(pause_s)
             script = read_entries(self._store.view, [place], with_deletions=True)
-            found, problems = await drive(script, self._store.carrier)
+            found, problems = await drive(script, self._store.transport)
             if (log := found.get(place.timeline)) is None:
                 raise Unavailable(f"no replica can tell what a watch has missed: {problems.get(place.timeline)}")
             summary = DeletionSummary.decode(log.deletions)

@@ -20,11 +20,11 @@ from weakref import WeakKeyDictionary
 
 from ....base.support.backoff import doubled_s
 from ....errors import TimeTierError, TooLarge
-from ....infra.carriers.base import Carrier
 from ....infra.scripting.drive import ScriptRun
 from ....infra.scripting.effects import Call, CallFailed, Script, reason_of
 from ....infra.scripting.health.suspicion import hint_s
 from ....infra.scripting.view import View
+from ....infra.transports.base import Transport
 from ....model.keys import MIN_TIMESTAMP, split_timeline
 from ....model.messages import (
     MISPLACED,
@@ -201,9 +201,9 @@ class _Subscription:
 class Subscriptions:
     """All subscriptions of one client. Used on its event loop only; it has no tasks and needs no closing."""
 
-    def __init__(self, view: View, carrier: Carrier) -> None:
+    def __init__(self, view: View, transport: Transport) -> None:
         self.view = view
-        self.carrier = carrier
+        self.transport = transport
         self.name = view.random.randbytes(16)
         self._timelines: dict[bytes, _Subscription] = {}
         self._polls: dict[str, _LongPoll] = {}
@@ -453,7 +453,7 @@ class _LongPoll:
         self._has_begun = bool(self.timelines)
         name, wait_ms = self._subscriptions.name, int(wait_s * 1_000)
         message = WatchChanges(name, begins, keys, pack_i64(versions), wait_ms, follows_jumps=True)
-        running = ScriptRun(self._call(message, wait_s), self._subscriptions.carrier, self._answered)
+        running = ScriptRun(self._call(message, wait_s), self._subscriptions.transport, self._answered)
         self._calls.append(running)
         running.start()
 
@@ -478,7 +478,7 @@ class _LongPoll:
             elif view.now() >= self._leaves_at:
                 self._give_up("another one may know more", pause=False)
                 end = WatchChanges(subscriptions.name, True, [], b"", 0)
-                subscriptions.carrier.begin(self._node, end, PATIENCE_S, lambda _: None)
+                subscriptions.transport.begin(self._node, end, PATIENCE_S, lambda _: None)
             else:
                 self._schedule_send()
         elif isinstance(answer, WatchedChanges):
@@ -521,5 +521,5 @@ def subscriptions_of(store: TableStore) -> Subscriptions:
     """Return the subscriptions of a store: one object for all its tables."""
     found = _subscriptions_by_store.get(store)
     if found is None:
-        found = _subscriptions_by_store[store] = Subscriptions(store.view, store.carrier)
+        found = _subscriptions_by_store[store] = Subscriptions(store.view, store.transport)
     return found

@@ -139,7 +139,7 @@ class AsyncWatch(BaseWatch):
         """Return versions that are at least those of all writes that were acknowledged before."""
         view = self._store.view
         script = current_versions(view, timelines, WORK_TIMEOUT_FACTOR * view.attempt_timeout_s())
-        current = await drive(script, self._store.carrier)
+        current = await drive(script, self._store.transport)
         others = [timeline for timeline in timelines if timeline not in current.versions]
         if others:
             queries = ReadQueries(others, [_NO_ITEMS] * len(others), [1] * len(others))

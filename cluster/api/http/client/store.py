@@ -178,8 +178,8 @@ class RemoteStore(TableStore):
         self.require_direct("view")
 
     @property
-    def carrier(self) -> NoReturn:
-        self.require_direct("carrier")
+    def transport(self) -> NoReturn:
+        self.require_direct("transport")
 
     async def ray_dataset(self, data: object, parallelism: int) -> NoReturn:
         self.require_direct("ray_dataset")

@@ -196,7 +196,7 @@ async def _may_have_expired(request: Request) -> bool:
     store, table = request.store, request.table_name.encode()
     system = system_timeline(bucket_of(timeline_of(table, request.owner, store.buckets)))
     asking = read_stored(store.view, [system], [horizon_key(table)], store.view.settings.timeout_s)
-    return bool(request.table.policy.retention or (await drive(asking, store.carrier)).items[0])
+    return bool(request.table.policy.retention or (await drive(asking, store.transport)).items[0])
 
 
 async def count_items(request: Request) -> types.Count:
@@ -319,7 +319,7 @@ async def _dry_run(request: Request, bounds: dict[str, Any], keep: int) -> types
     timeline = timeline_of(request.table_name.encode(), request.owner, store.buckets)
     span = TimelineSpan(timeline, *span_to_delete(unit_of(request.table), **bounds))
     async with scan_slot(request.call):
-        version = await drive(version_if_short(store.view, span, keep, store.view.settings.timeout_s), store.carrier)
+        version = await drive(version_if_short(store.view, span, keep, store.view.settings.timeout_s), store.transport)
     if version is None or request.if_version not in (None, version):
         raise VersionConflict("without dry_run this request may delete items, or find another version")
     return types.Written(version)

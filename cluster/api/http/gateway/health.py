@@ -67,7 +67,7 @@ class Health:
         nodes = [node for group in groups for node in view.routing.storage_nodes(group)]
         if self.in_own_zone is not None:
             nodes = await self.in_own_zone(nodes)
-        answers = await drive(query_status(nodes, view.settings.timeout_s), self._store.carrier)
+        answers = await drive(query_status(nodes, view.settings.timeout_s), self._store.transport)
         return all(isinstance(answer, Status) and _has_caught_up(answer) for answer in answers.values())
 
 

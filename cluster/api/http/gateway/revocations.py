@@ -79,7 +79,7 @@ class Revocations:
     async def catch_up(self) -> None:
         """Read the new rows, oldest first. If rows are trimmed meanwhile, this order still finds their floor."""
         scan = Scan(self._store.view, TimelineSpan(self._timeline, self._end, b"", oldest=True), _PAGE)
-        while page := await drive(scan.next_page(), self._store.carrier):
+        while page := await drive(scan.next_page(), self._store.transport):
             for item in page.items:
                 self._add(item)
 

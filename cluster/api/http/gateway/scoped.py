@@ -39,7 +39,7 @@ async def list_tables(store: AsyncStore, rights: Rights) -> list[TableFacts]:
     if rights.has_all_owners:
         if ALL_TABLES in rights.tables:
             return await store.tables()
-        return await drive(list_named_tables(store.view, rights.tables), store.carrier)
+        return await drive(list_named_tables(store.view, rights.tables), store.transport)
     # Use only the configuration: even the existence of data would reveal other owners.
     topology = store.view.routing.topology
     names = sorted(filter(rights.has_table, {*topology.tables, *rights.tables} - {ALL_TABLES}))
@@ -52,7 +52,7 @@ async def list_table_names(store: AsyncStore, rights: Rights) -> list[str]:
     rights.require(None, "list")
     if not rights.has_all_owners:
         return [one.name for one in await list_tables(store, rights)]  # which reads nothing
-    return await drive(list_names(store.view, None if ALL_TABLES in rights.tables else rights.tables), store.carrier)
+    return await drive(list_names(store.view, None if ALL_TABLES in rights.tables else rights.tables), store.transport)
 
 
 @contextmanager

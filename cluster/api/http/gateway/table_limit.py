@@ -117,7 +117,7 @@ class TableLimit:
     async def _list_since(self, since: float) -> None:
         if self._listed_at <= since:
             began = self._store.view.now()
-            self._with_data = await drive(table_names(self._store.view), self._store.carrier)
+            self._with_data = await drive(table_names(self._store.view), self._store.transport)
             self._listed_at = began
 
     async def _renew(self) -> None:
@@ -129,6 +129,6 @@ class TableLimit:
         began = self._store.view.now()
         if (await self._store.read_page(self._timeline, b"", 1)).version != self._version:
             scan = Scan(self._store.view, TimelineSpan(self._timeline, b"", b""), own=True)
-            items = await drive(scan.all_items(), self._store.carrier)
+            items = await drive(scan.all_items(), self._store.transport)
             self._version, self._reserved = scan.version, {one.id.decode(): one.written_us / 1e6 for one in items}
         self._read_at = began

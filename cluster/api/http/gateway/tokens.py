@@ -140,7 +140,7 @@ async def read_tokens(store: AsyncStore) -> tuple[int, list[Rights]]:
 async def read_version(store: AsyncStore) -> int:
     """Return the version of the timeline. Raises Unavailable."""
     scan = _scan(store, 1)
-    await drive(scan.next_page(), store.carrier)
+    await drive(scan.next_page(), store.transport)
     return scan.version
 
 
@@ -213,7 +213,7 @@ def _decoded(item: Item) -> Rights | None:
 
 async def _read_all(store: AsyncStore) -> tuple[int, list[Item]]:
     scan = _scan(store, _PAGE)
-    items = await drive(scan.all_items(), store.carrier)
+    items = await drive(scan.all_items(), store.transport)
     return scan.version, items
 
 

@@ -41,8 +41,8 @@ from ....model.messages import (
     Write,
 )
 from ....model.placement.topology import Topology
-from ...carriers.base import CallError, Carrier, Then, resolve, use_secret
-from ...carriers.layer import CarrierLayer
+from ...transports.base import CallError, Then, Transport, resolve, use_secret
+from ...transports.layer import TransportLayer
 from .slow_nodes import MARGINS_S, Delays, delay_s, group_of
 from .suspicion import Suspicion
 
@@ -76,8 +76,8 @@ class _Group:
         self.pinged_at = -math.inf
 
 
-class SpeedWatch(CarrierLayer):
-    """A carrier that reports delays to `suspicion`. Calls that wait for a slow node then fail, and so move on.
+class SpeedWatch(TransportLayer):
+    """A transport that reports delays to `suspicion`. Calls that wait for a slow node then fail, and so move on.
 
     Writes keep waiting. Giving one up would leave its outcome unknown, which the next replica can't always resolve.
 
@@ -86,9 +86,9 @@ class SpeedWatch(CarrierLayer):
     """
 
     def __init__(
-        self, carrier: Carrier, suspicion: Suspicion, topology: Callable[[], Topology], now: Callable[[], float]
+        self, transport: Transport, suspicion: Suspicion, topology: Callable[[], Topology], now: Callable[[], float]
     ) -> None:
-        super().__init__(carrier)
+        super().__init__(transport)
         self.is_watching = False
         self._suspicion = suspicion
         self._topology = topology
@@ -101,14 +101,14 @@ class SpeedWatch(CarrierLayer):
         self._is_stopped = False
 
     @property
-    def below(self) -> Carrier:
-        """The carrier that it wraps."""
-        return self._carrier
+    def below(self) -> Transport:
+        """The transport that it wraps."""
+        return self._transport
 
     async def call(self, node: str, message: Message, timeout_s: float) -> Message:
         """Return the response of `node`. Raises CallError."""
         if type(message) not in _WATCHED:
-            return await self._carrier.call(node, message, timeout_s)
+            return await self._transport.call(node, message, timeout_s)
         answer: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
         self.begin(node, message, timeout_s, partial(resolve, answer))
         return await answer
@@ -116,13 +116,13 @@ class SpeedWatch(CarrierLayer):
     def begin(self, node: str, message: Message, timeout_s: float, then: Then) -> None:
         """Start a `call`."""
         if type(message) not in _WATCHED:
-            self._carrier.begin(node, message, timeout_s, then)
+            self._transport.begin(node, message, timeout_s, then)
             return
         self._called_at = now = self._now()
         call = _Call(node, now, then, type(message) is Write)
         self._calls[call] = None
         try:
-            self._carrier.begin(node, message, timeout_s, partial(self._ended, call))
+            self._transport.begin(node, message, timeout_s, partial(self._ended, call))
         except BaseException:
             self._calls.pop(call, None)
             raise
@@ -130,21 +130,21 @@ class SpeedWatch(CarrierLayer):
             self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
 
     def follow(self, node: str, message: Message, wait: Callable[[Then], None], then: Then) -> None:
-        """Watch a request that was sent past this carrier. `wait`: passes on its outcome."""
+        """Watch a request that was sent past this transport. `wait`: passes on its outcome."""
         call = _Call(node, self._now(), then, type(message) is Write)
         self._calls[call] = None
         wait(partial(self._ended, call))
 
     def note_call(self, node: str, took_s: float) -> None:
-        """Record a call that went past this carrier. It has to hear of late ones, and of some while `is_watching`."""
+        """Record a call that went past this transport. It has to hear of late ones, and of some while `is_watching`."""
         self._called_at = self._now()
         if took_s > LATE_S:
             self._late[node] = None
         self._tick_again(True)
 
     def use_secret(self, secret: bytes) -> None:
-        """Let the carrier below connect with another secret."""
-        use_secret(self._carrier, secret.hex())
+        """Let the transport below connect with another secret."""
+        use_secret(self._transport, secret.hex())
 
     def stop(self) -> None:
         """Send no further pings."""
@@ -153,9 +153,9 @@ class SpeedWatch(CarrierLayer):
             self._timer.cancel()
 
     async def close(self) -> None:
-        """Stop, and close the carrier below."""
+        """Stop, and close the transport below."""
         self.stop()
-        await self._carrier.close()
+        await self._transport.close()
 
     def _ended(self, call: _Call, outcome: Message | Exception) -> None:
         if call in self._calls:
@@ -210,7 +210,7 @@ class SpeedWatch(CarrierLayer):
         group.pinged_at = math.inf
         for node in group.nodes:
             try:
-                self._carrier.begin(node, _PING, PING_S, partial(on_pong, node))
+                self._transport.begin(node, _PING, PING_S, partial(on_pong, node))
             except Exception as error:
                 on_pong(node, error)
 

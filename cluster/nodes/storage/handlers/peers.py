@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ....infra.carriers.base import Reply
+from ....infra.transports.base import Reply
 from ....model.messages import AskLives, Fetch, Lives, PeerBatch, Ping, Pong
 from ...replica.replica import Replica
 from ..context import NodeContext
@@ -35,7 +35,7 @@ class PeerHandlers:
         batch.clock_us, batch.expected_us = self._clock.own_us(), self._clock.expected_for_peers_us()
         if (engine := self._life.rocks) is not None:
             self._flush_marks.stamp(peer, batch, engine.flushed)
-        self._node.carrier.send(self._names[peer], batch)
+        self._node.transport.send(self._names[peer], batch)
 
     def take_batch(self, message: PeerBatch, reply: Reply) -> bool:
         self._monitor.measure_near_reserve()

@@ -7,7 +7,7 @@ from functools import partial
 
 from ....base.support.background_work import LONGEST_DELAY_S
 from ....errors import TimeTierError, Unavailable
-from ....infra.carriers.base import Reply, resolve
+from ....infra.transports.base import Reply, resolve
 from ....model.keys import MIN_TIMESTAMP, item_key
 from ....model.messages import AskPieces, AskSame, AwaitTableChanges, Check, Message, WatchChanges
 from ...cache.service import CacheService

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from ....errors import Unavailable
-from ....infra.carriers.base import Reply
+from ....infra.transports.base import Reply
 from ....model.messages import BeginRestore, Restore, RestoreWrite, Settle, Write
 from ....model.timelines.heads import PART_BYTES
 from ...replica.replica import Replica

@@ -39,7 +39,7 @@ from ....base.support.admission import ITEM_BYTES
 from ....base.support.read_threads import ReadThreads
 from ....base.support.wait_times import WaitTimes
 from ....errors import Unavailable
-from ....infra.carriers.base import Reply
+from ....infra.transports.base import Reply
 from ....model.messages import Accept, Accepts, Entries, Message, PeerBatch, Promise, State, Write
 from ...replica.replica import Replica
 from ...replica.state.engine import EngineFailed

@@ -21,8 +21,8 @@ import google_crc32c
 from ....base.support.background_work import LONGEST_DELAY_S
 from ....base.support.throttle import LEAST_SHARE
 from ....errors import Corrupt, InvalidRequest, TimeTierError, Unavailable
-from ....infra.carriers.base import CallError
 from ....infra.scripting.drive import drive
+from ....infra.transports.base import CallError
 from ....model.messages import (
     AskCheckpoint,
     AskCheckpointPiece,
@@ -165,14 +165,14 @@ class FileCopy:
         return True
 
     def _release(self, listed: CheckpointFiles, names: list[str] | None) -> None:
-        self._node.carrier.send(self._node.peers()[listed.donor], ReleaseCheckpoint(listed.checkpoint, names))
+        self._node.transport.send(self._node.peers()[listed.donor], ReleaseCheckpoint(listed.checkpoint, names))
 
     async def _ask(self, peer: int, message: Message, kind: type[M]) -> M:
         """Return a peer's response; wait for as long as the peer is away. Raises its refusal, or Unavailable."""
         node, reason = self._node, ""
         for attempt in range(ATTEMPTS):
             try:
-                answer = await node.carrier.call(node.peers()[peer], message, CALL_S * 2**attempt)
+                answer = await node.transport.call(node.peers()[peer], message, CALL_S * 2**attempt)
                 raise_failure(answer)
                 if not isinstance(answer, kind):
                     raise InvalidRequest(f"unexpected response: {type(answer).__name__}")
@@ -183,7 +183,7 @@ class FileCopy:
             else:
                 return answer
             await asyncio.sleep(RETRY_S)
-            await drive(ask_lives(node.peers(), self._progress), node.carrier)
+            await drive(ask_lives(node.peers(), self._progress), node.transport)
         raise Unavailable(reason)
 
     # ------------------------------------------------------------ checking and adopting

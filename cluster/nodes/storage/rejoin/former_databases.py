@@ -51,7 +51,7 @@ class FormerDatabases:
         self._is_making_room = True
         try:
             agreement = until_peers_agree(self._node.peers(), lambda: self._disk.lacks_for_rejoin(size) > 0)
-            if await drive(agreement, self._node.carrier):
+            if await drive(agreement, self._node.transport):
                 logger.warning("%s removes its old database to make room for the copy", self._node.name)
                 await self._remove_before(incarnation)
                 self._disk.measure()

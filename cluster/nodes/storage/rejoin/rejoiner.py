@@ -102,7 +102,7 @@ class Rejoiner:
     async def _free_incarnation(self, progress: RejoinProgress) -> tuple[int, list[Lives]]:
         """Return a number that no peer has seen, and their responses. Remove what an earlier attempt has left there."""
         progress.begin("asking")
-        lives = await drive(ask_lives(self._node.peers(), progress), self._node.carrier)
+        lives = await drive(ask_lives(self._node.peers(), progress), self._node.transport)
         noted = [life[1] for answer in lives for life in answer.noted if life[0] == self._node.number]
         incarnation = max(noted, default=1) + 1
         assert not self._identity.incarnation, "An engine is replaced only after its loss is durable"
@@ -115,14 +115,14 @@ class Rejoiner:
         peers = self._node.peers()
         self._has_files = step(lambda r: r.learning.copy is not None)
         # Otherwise messages of a peer's old life, which the other peer knows to be over, could be accepted here again.
-        lives = await drive(ask_lives(peers, progress), self._node.carrier)
+        lives = await drive(ask_lives(peers, progress), self._node.transport)
         step(lambda r: r.note_lives([life for answer in lives for life in (answer.life, *answer.noted)]))
         is_busy = self._file_copy is not None and self._file_copy.is_donor_busy
         rejoin = Rejoin(step, self._node.now, peers, self._node.pause_after_copying_s, progress, is_busy=is_busy)
-        await drive(rejoin.fence(), self._node.carrier)
-        if not await drive(rejoin.agree(self._apply_rebalancing), self._node.carrier):
+        await drive(rejoin.fence(), self._node.transport)
+        if not await drive(rejoin.agree(self._apply_rebalancing), self._node.transport):
             return False
-        await drive(rejoin.script(), self._node.carrier)
+        await drive(rejoin.script(), self._node.transport)
         step(lambda r: r.learning.forget_positions())
         return True
 

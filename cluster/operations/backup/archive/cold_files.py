@@ -12,11 +12,11 @@ import google_crc32c
 
 from ....base.support.backoff import pause_before_s
 from ....errors import Corrupt, ProtocolError, TimeTierError, Unavailable
-from ....infra.carriers.base import CallError, Carrier
 from ....infra.object_stores.markers import OWNER_REASON
 from ....infra.scripting.drive import drive
 from ....infra.scripting.rate_limits import TokenBucket
 from ....infra.scripting.view import View
+from ....infra.transports.base import CallError, Transport
 from ....model.blocks.block import checksum, read_index
 from ....model.messages import (
     FileFacts,
@@ -126,14 +126,14 @@ class ColdTier:
     """
 
     def __init__(
-        self, view: View, carrier: Carrier, settings: SinkSettings, limiter: RateLimiter, *, max_wait_s: float = 0.0
+        self, view: View, transport: Transport, settings: SinkSettings, limiter: RateLimiter, *, max_wait_s: float = 0.0
     ) -> None:
         self.tokens: dict[int, list[str]] = {}
         self.absent: frozenset[str] = frozenset()
         self.preferred = self.restore = ""
         self.before_piece: Callable[[], None] = lambda: None
         self._view = view
-        self._carrier = carrier
+        self._transport = transport
         self._settings = settings
         self._limiter = limiter
         self._patience_s = max_wait_s
@@ -290,7 +290,7 @@ class ColdTier:
         """Return the disk's ordinal, the same on all nodes; if a node already has the file, its disk decides."""
         if having:
             return (await self._ask(having[0], FileInfo(file.name), FileFacts)).disk
-        return await drive(choose_disk(nodes, file.name, file.size, self._settings), self._carrier)
+        return await drive(choose_disk(nodes, file.name, file.size, self._settings), self._transport)
 
     async def _send(self, node: str, file: ColdFile, disk: int, pieces: Iterator[bytes]) -> None:
         offset = 0
@@ -339,7 +339,7 @@ class ColdTier:
 
     async def _call(self, node: str, message: Message, timeout_factor: int = 1) -> Message:
         try:
-            answer = await self._carrier.call(node, message, self._settings.call_timeout_s * timeout_factor)
+            answer = await self._transport.call(node, message, self._settings.call_timeout_s * timeout_factor)
         except CallError as error:
             raise Unavailable(f"{node}: {error.message}") from None
         raise_failure(answer)

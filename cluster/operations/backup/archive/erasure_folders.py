@@ -23,10 +23,10 @@ from ....access.consumers.positions import Place
 from ....access.requests.single_calls import read_stored, read_version
 from ....base.support import formatting
 from ....errors import Rejected, TimeTierError, Unavailable
-from ....infra.carriers.base import Carrier
 from ....infra.scripting.drive import drive
 from ....infra.scripting.effects import Script
 from ....infra.scripting.view import View
+from ....infra.transports.base import Transport
 from ....model.messages import OK
 from ....model.timelines.erasures import Records
 from .destinations import known_folders, last_backup_in, note_folder, role_of
@@ -60,24 +60,24 @@ class RecordFolder:
     def of(cls, target: Callable[[], Target]) -> RecordFolder:
         return cls(lambda: nullcontext(target()))
 
-    async def update(self, view: View, carrier: Carrier, *, anew: bool = False) -> bool:
+    async def update(self, view: View, transport: Transport, *, anew: bool = False) -> bool:
         """Write the records that the folder lacks, or all `anew`. Return whether the cluster has anything there.
 
         Raises the store's errors.
         """
         cluster_id = view.routing.topology.cluster_id
         async with self._updating:
-            version = await drive(read_version(view, erased_timeline(view), view.settings.timeout_s), carrier)
-            role = Role() if self._is_private else await drive(role_of(view), carrier)
+            version = await drive(read_version(view, erased_timeline(view), view.settings.timeout_s), transport)
+            role = Role() if self._is_private else await drive(role_of(view), transport)
             if not (version or any(role)) or not (found := await self.call(partial(self._inspect, cluster_id, role))):
                 return False
             files, writer = found
-            if writer and writer != await own_token(view, carrier):  # as in a drill on a copy of the data folders
+            if writer and writer != await own_token(view, transport):  # as in a drill on a copy of the data folders
                 raise Rejected(ANOTHER_WRITES)
             await self.call(lambda target: write_role_files(target, cluster_tag(cluster_id), *role))
             if version != (files[-1].version if files and not anew else 0):
                 since = 0 if anew else version_in(files, version)
-                records = await drive(_records_since(view, since, version), carrier)
+                records = await drive(_records_since(view, since, version), transport)
                 await self.call(lambda target: write_records(target, cluster_id, records, version, are_all=not since))
         return True
 
@@ -122,13 +122,13 @@ class RecordFolders:
         self._folders: dict[KnownFolder | str, RecordFolder] = {}
 
     async def update(
-        self, view: View, carrier: Carrier, timeout_s: float, *others: KnownFolder | str | None
+        self, view: View, transport: Transport, timeout_s: float, *others: KnownFolder | str | None
     ) -> dict[str, str]:
         """Return by URI why some folders still lack records. Raises the store's errors.
 
         `others`: those that the cluster may not know yet, such as `backup.uri`. A URI may have credentials.
         """
-        known = {folder.uri: folder for folder in await drive(known_folders(view), carrier)}
+        known = {folder.uri: folder for folder in await drive(known_folders(view), transport)}
         places = by_uri([*known.values(), *others])
         self._folders = {
             place: self._folders.get(place) or RecordFolder.of(partial(open_folder, place)) for place in places.values()
@@ -137,7 +137,7 @@ class RecordFolders:
         async def update(uri: str, folder: RecordFolder) -> str:
             try:
                 async with asyncio.timeout(timeout_s):
-                    await (folder.update(view, carrier) if uri in known else _try_new(view, carrier, folder))
+                    await (folder.update(view, transport) if uri in known else _try_new(view, transport, folder))
             except TimeoutError:
                 return f"it has not responded within {formatting.seconds(timeout_s)}"
             except TimeTierError as error:
@@ -158,14 +158,14 @@ def open_folder(place: KnownFolder | str) -> Target:
     return Target.of(place) if isinstance(place, str) else place.open()
 
 
-async def _try_new(view: View, carrier: Carrier, folder: RecordFolder) -> None:
+async def _try_new(view: View, transport: Transport, folder: RecordFolder) -> None:
     """Update a folder whose address the cluster has not noted, and note it if it has backups of its family."""
     target = await folder.call(lambda opened: opened)
     try:
-        if await folder.update(view, carrier):
-            await drive(note_folder(view, target), carrier)
+        if await folder.update(view, transport):
+            await drive(note_folder(view, target), transport)
     except _HasNoBackups:
-        if await drive(last_backup_in(view, target), carrier):  # else it has yet to get its first one
+        if await drive(last_backup_in(view, target), transport):  # else it has yet to get its first one
             raise
 
 

@@ -10,9 +10,9 @@ import asyncio
 from contextlib import suppress
 
 from ....errors import Corrupt, Rejected
-from ....infra.carriers.base import Carrier
 from ....infra.scripting.drive import drive
 from ....infra.scripting.view import View
+from ....infra.transports.base import Transport
 from ...sink.ownership import folders_token
 from ...sink.settings import SinkSettings
 from .destinations import role_of
@@ -34,9 +34,9 @@ def families_in(target: Target) -> Families:
     return Families(target, complete_backups(target, leave_out_damaged=True))
 
 
-async def require_folder(view: View, carrier: Carrier, target: Target) -> None:
+async def require_folder(view: View, transport: Transport, target: Target) -> None:
     """Raise Rejected if the cluster is a drill of the one whose backups are there, or was replaced. Or Unavailable."""
-    tag, role = cluster_tag(view.routing.topology.cluster_id), await drive(role_of(view), carrier)
+    tag, role = cluster_tag(view.routing.topology.cluster_id), await drive(role_of(view), transport)
     families = (await asyncio.to_thread(families_in, target)).add(tag, role)
     if why := families.refusal(tag):
         raise Rejected(why)
@@ -51,24 +51,24 @@ def require_known(target: Target, cluster_id: str) -> None:
         raise Rejected(f"the backups in {target.uri} are continued by another cluster, or may be: pass another folder")
 
 
-async def claim_folder(view: View, carrier: Carrier, target: Target, *, take_over: bool = False) -> None:
+async def claim_folder(view: View, transport: Transport, target: Target, *, take_over: bool = False) -> None:
     """Become or stay the writer of this cluster's backups. Raises Rejected if another one is; Unavailable."""
-    token, cluster_id = await own_token(view, carrier), view.routing.topology.cluster_id
+    token, cluster_id = await own_token(view, transport), view.routing.topology.cluster_id
     if (found := await asyncio.to_thread(writer_of, target, cluster_id)) != token:
         if found and not take_over:
             raise Rejected(ANOTHER_WRITES)
         await asyncio.to_thread(target.write, _file_of(cluster_id), [token])
 
 
-async def is_claimed_by_another(view: View, carrier: Carrier, target: Target) -> bool:
+async def is_claimed_by_another(view: View, transport: Transport, target: Target) -> bool:
     """Return whether another copy of the cluster is the writer. Raises Unavailable."""
     found = await asyncio.to_thread(writer_of, target, view.routing.topology.cluster_id)
-    return bool(found) and found != await own_token(view, carrier)
+    return bool(found) and found != await own_token(view, transport)
 
 
-async def own_token(view: View, carrier: Carrier) -> bytes:
+async def own_token(view: View, transport: Transport) -> bytes:
     """Return what tells this cluster from its copies. Raises Unavailable."""
-    return (await drive(folders_token(view, SinkSettings()), carrier)).encode()
+    return (await drive(folders_token(view, SinkSettings()), transport)).encode()
 
 
 def writer_of(target: Target, cluster_id: str) -> bytes:

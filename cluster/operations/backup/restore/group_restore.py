@@ -22,17 +22,17 @@ from ....access.consumers.positions import POSITION, OtherGeneration
 from ....access.consumers.work_keys import RESTORED
 from ....access.requests.records import update
 from ....access.requests.single_calls import put_items
-from ....infra.carriers.base import Carrier
 from ....infra.scripting.drive import drive
 from ....infra.scripting.effects import Script
 from ....infra.scripting.view import View
+from ....infra.transports.base import Transport
 from ....model.timelines.erasures import digest_of
 from ..archive.format import Manifest, SavedGroup, read_group_rows, saved_timelines
 from ..archive.target import Target
 
 
 async def hold_groups(
-    view: View, carrier: Carrier, target: Target, manifest: Manifest, check: Callable[[], Awaitable[None]]
+    view: View, transport: Transport, target: Target, manifest: Manifest, check: Callable[[], Awaitable[None]]
 ) -> None:
     """Write all groups to an empty cluster. They replace those that workers have created there. Raises Corrupt.
 
@@ -42,7 +42,7 @@ async def hold_groups(
     for saved in manifest.saved_groups.groups:
         group = Group(view, saved.table, saved.name)
         generation = saved.generation.partition(RESTORED)[0] + mark
-        if not await drive(update(view, partial(_hold, group, saved, generation, replaces=True)), carrier):
+        if not await drive(update(view, partial(_hold, group, saved, generation, replaces=True)), transport):
             continue  # another run of this restore has released it
         # A survivor may lack changes that were done, and their versions will be used again.
         limits = await asyncio.to_thread(_versions, target, manifest, saved) if manifest.is_from_survivors else None
@@ -53,11 +53,11 @@ async def hold_groups(
                 by_partition.setdefault(row.partition, []).append((row.id, value))
             for partition, items in by_partition.items():
                 await check()
-                await drive(put_items(view, group.positions.timelines[partition], POSITION, items), carrier)
+                await drive(put_items(view, group.positions.timelines[partition], POSITION, items), transport)
     for file in manifest.saved_groups.erased:
         rows = await asyncio.to_thread(read_group_rows, target, file)
         await check()
-        await drive(put_records(view, {row.id: row.value for row in rows}), carrier)
+        await drive(put_records(view, {row.id: row.value for row in rows}), transport)
 
 
 def release_groups(view: View, manifest: Manifest) -> Script[bool]:

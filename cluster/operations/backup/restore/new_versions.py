@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
 from ....errors import Unavailable
-from ....infra.carriers.base import CallError, Carrier
 from ....infra.scripting.view import View
+from ....infra.transports.base import CallError, Transport
 from ....model.keys import bucket_of, is_system, split_timeline
 from ....model.messages import AskRestore, RestoreFacts, TimelineState
 from ....model.messages.deletion_summary import DeletionSummary
@@ -82,11 +82,11 @@ class NewVersions:
     """The base for one table. `raise_base`: None if the cluster's topology is fixed."""
 
     def __init__(
-        self, view: View, carrier: Carrier, raise_base: RaiseBase | None, manifest: Manifest, into: str
+        self, view: View, transport: Transport, raise_base: RaiseBase | None, manifest: Manifest, into: str
     ) -> None:
         topology = view.routing.topology
         self._view = view
-        self._carrier = carrier
+        self._transport = transport
         self._raise_base = None if manifest.cluster_id == topology.cluster_id else raise_base
         self._ended_us = manifest.ended_us
         self._table = into
@@ -107,7 +107,7 @@ class NewVersions:
         ends_s = self._view.now() + _MAX_WAIT_S
         while True:
             try:
-                facts = await self._carrier.call(node, AskRestore(), _CALL_TIMEOUT_S)
+                facts = await self._transport.call(node, AskRestore(), _CALL_TIMEOUT_S)
             except (CallError, Unavailable):
                 return
             if not isinstance(facts, RestoreFacts) or facts.epoch >= epoch:

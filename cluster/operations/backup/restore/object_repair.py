@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from ....errors import Corrupt, InvalidRequest, TimeTierError
-from ....infra.carriers.base import Carrier
 from ....infra.scripting.drive import drive
 from ....infra.scripting.effects import Script
 from ....infra.scripting.view import View
+from ....infra.transports.base import Transport
 from ....model.messages import DamageNews
 from ...admin.stored_files import ReadLinks, check_stored_files, known_damage, tell_nodes
 from ...sink.ownership import claim_prefix
@@ -44,7 +44,7 @@ class ObjectRepair:
         return not (self.failed or self.problem)
 
 
-async def repair_objects(view: View, carrier: Carrier, backups: Target, *, dry_run: bool = False) -> ObjectRepair:
+async def repair_objects(view: View, transport: Transport, backups: Target, *, dry_run: bool = False) -> ObjectRepair:
     """Put back the linked files that are missing, and those that a cold node knows to be damaged.
 
     Raises InvalidRequest without an object store, NotOwner, Unavailable.
@@ -53,13 +53,13 @@ async def repair_objects(view: View, carrier: Carrier, backups: Target, *, dry_r
         raise InvalidRequest("this cluster has no object store: cold nodes with disks repair files from their peers")
     settings = SinkSettings()
     read_links = partial(strong_links, view, settings=settings, owners=False)
-    cold = ColdTier(view, carrier, settings, rate_limiter(0.0, view.now))
-    report = ObjectRepair(problem=(await drive(check_stored_files(view, read_links), carrier)).problem)
-    for group, witnesses in (await drive(known_damage(view), carrier)).items():
+    cold = ColdTier(view, transport, settings, rate_limiter(0.0, view.now))
+    report = ObjectRepair(problem=(await drive(check_stored_files(view, read_links), transport)).problem)
+    for group, witnesses in (await drive(known_damage(view), transport)).items():
         if not dry_run:  # before the links are read: a sink that starts later takes the right to write away
-            cold.tokens[group] = await drive(claim_prefix(view, settings, group), carrier)
+            cold.tokens[group] = await drive(claim_prefix(view, settings, group), transport)
         repaired = []
-        for name, blocks in sorted((await drive(_linked_blocks(view, read_links, witnesses), carrier)).items()):
+        for name, blocks in sorted((await drive(_linked_blocks(view, read_links, witnesses), transport)).items()):
             try:
                 with spool_file() as spool:
                     copy = await asyncio.to_thread(_fetch, backups, name, blocks, spool)
@@ -71,9 +71,9 @@ async def repair_objects(view: View, carrier: Carrier, backups: Target, *, dry_r
                 report.failed[name] = error.message
         if repaired and not dry_run:
             # A drop or a running sink may have unlinked a file meanwhile, and taken it for removed.
-            for name in repaired - (await drive(_linked_blocks(view, read_links, witnesses), carrier)).keys():
+            for name in repaired - (await drive(_linked_blocks(view, read_links, witnesses), transport)).keys():
                 await cold.remove_object(witnesses[name], group, name)
-            await drive(tell_nodes(view, group, DamageNews(settled=repaired)), carrier)
+            await drive(tell_nodes(view, group, DamageNews(settled=repaired)), transport)
         report.repaired += repaired
     return report
 

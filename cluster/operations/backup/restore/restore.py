@@ -38,11 +38,11 @@ from ....access.consumers.erasure_copies import distrust_copies
 from ....access.large.mending import mend_large_values
 from ....access.requests.reads_and_writes import write
 from ....errors import Corrupt, InvalidRequest, TimeTierError, Unavailable
-from ....infra.carriers.base import Carrier
 from ....infra.scripting.drive import drive
 from ....infra.scripting.effects import Script
 from ....infra.scripting.shares import Connection, ProgressSum, Runner, Share, Site, divided
 from ....infra.scripting.view import View
+from ....infra.transports.base import Transport
 from ....model.keys import is_parts_table, main_table, timeline_key
 from ....model.messages import (
     AskClock,
@@ -113,7 +113,7 @@ class RestoreReport:
 
 async def restore_backup(
     view: View,
-    carrier: Carrier,
+    transport: Transport,
     control: RestoreControl,
     target: Target,
     manifest: Manifest,
@@ -133,12 +133,12 @@ async def restore_backup(
     part that is missing or damaged, Unavailable if a node does not respond. After errors other than InvalidRequest the
     cluster may stay closed.
     """
-    runner, settings = runner or Runner(Connection(view, carrier)), settings or RestoreSettings()
-    restore = _RestoreRun(view, carrier, runner, control, target, manifest, elsewhere, settings, progress)
+    runner, settings = runner or Runner(Connection(view, transport)), settings or RestoreSettings()
+    restore = _RestoreRun(view, transport, runner, control, target, manifest, elsewhere, settings, progress)
     return await restore.run(PolicyPlan(set_policy))
 
 
-async def abandon_restore(view: View, carrier: Carrier, control: RestoreControl) -> str:
+async def abandon_restore(view: View, transport: Transport, control: RestoreControl) -> str:
     """Open a cluster that was closed for a restore, if nothing was restored yet. Return the restore's name, "" if none.
 
     Raises InvalidRequest if there is some data: new data folders are the safer way to an empty cluster.
@@ -146,7 +146,7 @@ async def abandon_restore(view: View, carrier: Carrier, control: RestoreControl)
     restoring = view.routing.topology.restoring
     if restoring is None:
         return ""
-    nodes = Replicas(view, carrier, restoring.restore, RestoreSettings())
+    nodes = Replicas(view, transport, restoring.restore, RestoreSettings())
     facts = await nodes.ask_all(AskRestore(), RestoreFacts)
     held = [node for node, reported in facts.items() if not reported.empty]
     if held:
@@ -156,7 +156,7 @@ async def abandon_restore(view: View, carrier: Carrier, control: RestoreControl)
         )
     await control.set_restoring(restoring.restore, "")
     await nodes.wait_for_phase("")
-    await drive(remove_held_groups(view, restoring.restore), carrier)
+    await drive(remove_held_groups(view, restoring.restore), transport)
     return restoring.restore
 
 
@@ -165,7 +165,7 @@ class _RestoreRun:
     """Carries out one `restore_backup`."""
 
     view: View
-    carrier: Carrier
+    transport: Transport
     runner: Runner
     control: RestoreControl
     target: Target
@@ -177,7 +177,7 @@ class _RestoreRun:
     def __post_init__(self) -> None:
         self.restore = self.manifest.restore_name
         self.report = RestoreReport(self.manifest.name, self.restore, warnings=describe_losses(self.manifest))
-        self.nodes = Replicas(self.view, self.carrier, self.restore, self.settings)
+        self.nodes = Replicas(self.view, self.transport, self.restore, self.settings)
         self.tokens: dict[int, list[str]] = {}  # see `ColdTier`
         self.failures: list[Unavailable] = []  # of shares
         self.needs: list[Callable[[], None]] = []  # see `Share`
@@ -222,14 +222,14 @@ class _RestoreRun:
             await self._inherit_folders(self.manifest.folders)
         for timeline in await asyncio.to_thread(self._with_doubtful_parts):
             # Parts whose manifest is lost would never be erased. The backup has no head that lacks parts.
-            await drive(mend_large_values(self.view, timeline, lambda _: None), self.carrier)
+            await drive(mend_large_values(self.view, timeline, lambda _: None), self.transport)
         if self.view.has_several_groups:  # workers may have marked the buckets of the empty cluster
-            await drive(distrust_copies(self.view), self.carrier)
-        return await drive(release_groups(self.view, self.manifest), self.carrier)
+            await drive(distrust_copies(self.view), self.transport)
+        return await drive(release_groups(self.view, self.manifest), self.transport)
 
     async def _inherit_folders(self, folders: Sequence[KnownFolder]) -> None:
-        await RecordFolders().update(self.view, self.carrier, self.settings.max_wait_s, *folders)
-        known = {folder.uri for folder in await drive(known_folders(self.view), self.carrier)}
+        await RecordFolders().update(self.view, self.transport, self.settings.max_wait_s, *folders)
+        known = {folder.uri for folder in await drive(known_folders(self.view), self.transport)}
         self.report.warnings += [
             f"the original also wrote backups to {folder.uri}, which are not found from here: if they still exist, "
             "take a backup there, so that erasures reach them"
@@ -255,7 +255,7 @@ class _RestoreRun:
                 await self.control.raise_version_base(ALL_TABLES, base)
                 await self.control.set_restoring(self.restore, ERASING)
             await self.nodes.wait_for_phase(ERASING)
-            await self._erase_and_declare(WhileClosed(self.carrier, self.restore))
+            await self._erase_and_declare(WhileClosed(self.transport, self.restore))
         except TimeTierError:
             if self.has_begun and not is_under_way(self.view, self.restore):
                 await self._require_not_ended()
@@ -265,10 +265,10 @@ class _RestoreRun:
         if is_copying:  # else the request from before the copy has to do
             await self._request_file_check()
 
-    async def _erase_and_declare(self, carrier: Carrier) -> None:
+    async def _erase_and_declare(self, transport: Transport) -> None:
         target, warnings = self.target, self.report.warnings
         since = await asyncio.to_thread(ErasedSince, target, self.manifest)  # again, since the original may still run
-        await drive(since.apply(self.view, deletes=not self.settings.include_erased), carrier)
+        await drive(since.apply(self.view, deletes=not self.settings.include_erased), transport)
         warnings += since.warnings
         if owners := {owner for _, owner in since.timelines}:
             warnings.append(
@@ -280,9 +280,9 @@ class _RestoreRun:
         origin = Origin(self.manifest.cluster_id, time.time_ns() // 1_000, self.settings.role, self.manifest.name)
         origins = [origin, *since.families.origins.get(cluster_tag(origin.cluster_id), ())]
         if self.settings.role == DRILL:
-            return await drive(write_role(self.view, Role(origins)), carrier)
+            return await drive(write_role(self.view, Role(origins)), transport)
         tag, role = cluster_tag(self.view.routing.topology.cluster_id), Role(origins, since.families.next_claim())
-        await drive(write_role(self.view, role, target), carrier)
+        await drive(write_role(self.view, role, target), transport)
         try:
             await asyncio.to_thread(write_role_files, target, tag, *role)
         except Unavailable as error:
@@ -325,11 +325,11 @@ class _RestoreRun:
         searched = BLOCKS if self.manifest.without_chunks or not self.manifest.cold_file_count else ROWS
         calls, now_us = self.settings.calls, time.time_ns() // 1_000
         try:
-            await drive(write_notes(self.view, self.with_chunks, calls.write_timeout_s), self.carrier)
+            await drive(write_notes(self.view, self.with_chunks, calls.write_timeout_s), self.transport)
         except Unavailable:
             searched = 0
         try:
-            await drive(compare_all_next(self.view, calls, now_us, searched), self.carrier)
+            await drive(compare_all_next(self.view, calls, now_us, searched), self.transport)
         except (TimeTierError, Fenced) as error:
             self.report.warnings.append(
                 f"the sink may not know of the restored files ({error}): run `timetier sink --check-files --purge`"
@@ -337,7 +337,7 @@ class _RestoreRun:
 
     async def _convert_chunks(self) -> None:
         try:
-            await drive(convert_stored_chunks(self.view), self.carrier)
+            await drive(convert_stored_chunks(self.view), self.transport)
         except TimeTierError as error:
             self.report.warnings.append(
                 f"large values of an earlier release may not be converted yet ({error.message}): run `timetier sink`"
@@ -372,7 +372,7 @@ class _RestoreRun:
                 "with `timetier restore --abandon`"
             )
         if not any(reported.restore for reported in facts.values()):
-            growth, _ = await drive(read_rebalancing(self.view), self.carrier)  # the topology may be late
+            growth, _ = await drive(read_rebalancing(self.view), self.transport)  # the topology may be late
             _require_no_rebalancing(growth)
             for node, reported in facts.items():
                 if not reported.empty:
@@ -383,9 +383,9 @@ class _RestoreRun:
             self.has_begun = True
             await self._get_tokens(claim_prefix)
             now_us = time.time_ns() // 1_000
-            await drive(compare_all_next(self.view, self.settings.calls, now_us), self.carrier)
+            await drive(compare_all_next(self.view, self.settings.calls, now_us), self.transport)
             await self._expect_chunks()
-            await hold_groups(self.view, self.carrier, self.target, self.manifest, self._require_not_finished)
+            await hold_groups(self.view, self.transport, self.target, self.manifest, self._require_not_finished)
         self.has_begun = True
         await self._require_not_finished()
         await self.control.set_restoring(self.restore, BEGINNING)
@@ -398,7 +398,7 @@ class _RestoreRun:
             if phase == BEGINNING:
                 self.has_begun = all(one.begun != self.restore for one in facts.values())  # else the marks tell nothing
                 await self.control.set_restoring(self.restore, "")  # nothing was restored anywhere
-                await drive(remove_held_groups(self.view, self.restore), self.carrier)
+                await drive(remove_held_groups(self.view, self.restore), self.transport)
             raise
         self.was_closed = True
         self.progress("closing", 0, 1)
@@ -410,7 +410,7 @@ class _RestoreRun:
     async def _expect_chunks(self) -> None:
         """Record that there may be large values of an earlier release without a note. Raises Unavailable."""
         request = unannounced_request(self.manifest.buckets)
-        (outcome,) = await drive(write(self.view, [request], self.settings.max_wait_s), self.carrier)
+        (outcome,) = await drive(write(self.view, [request], self.settings.max_wait_s), self.transport)
         if isinstance(outcome, TimeTierError):
             raise Unavailable(f"the record of the restore can't be written ({outcome.message}): run the command again")
 
@@ -420,7 +420,7 @@ class _RestoreRun:
         if topology.goal_prefix is not None:
             groups = topology.goal_cold_groups
             try:
-                tokens = await drive(script(self.view, self.settings.calls, groups.start), self.carrier)
+                tokens = await drive(script(self.view, self.settings.calls, groups.start), self.transport)
             except NotOwner as error:
                 raise InvalidRequest(
                     f"this cluster does not own {error.url} ({error.why}): restore the backup to a new cluster whose "

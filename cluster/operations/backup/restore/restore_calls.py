@@ -8,8 +8,8 @@ from typing import TypeVar
 
 from ....base.support.backoff import Backoff
 from ....errors import InvalidRequest, ProtocolError, TimeTierError, Unavailable
-from ....infra.carriers.base import CallError, Carrier, Then
 from ....infra.scripting.view import View
+from ....infra.transports.base import CallError, Then, Transport
 from ....model.config import defaults
 from ....model.messages import (
     AskRestore,
@@ -73,23 +73,28 @@ def require_under_way(view: View, restore: str) -> None:
 
 
 class WhileClosed:
-    """A carrier whose writes the cluster takes for as long as it is closed for this restore, and no longer."""
+    """A transport whose writes the cluster takes for as long as it is closed for this restore, and no longer."""
 
-    def __init__(self, carrier: Carrier, restore: str) -> None:
-        self._carrier, self._restore = carrier, restore
-        self.call, self.send, self.update, self.close = carrier.call, carrier.send, carrier.update, carrier.close
+    def __init__(self, transport: Transport, restore: str) -> None:
+        self._transport, self._restore = transport, restore
+        self.call, self.send, self.update, self.close = (
+            transport.call,
+            transport.send,
+            transport.update,
+            transport.close,
+        )
 
     def begin(self, node: str, message: Message, timeout_s: float, then: Then) -> None:
         sent = RestoreWrite(self._restore, message) if isinstance(message, Write) else message
-        self._carrier.begin(node, sent, timeout_s, then)
+        self._transport.begin(node, sent, timeout_s, then)
 
 
 class Replicas:
     """All storage replicas: each of them has to respond."""
 
-    def __init__(self, view: View, carrier: Carrier, restore: str, settings: RestoreSettings) -> None:
+    def __init__(self, view: View, transport: Transport, restore: str, settings: RestoreSettings) -> None:
         self._view = view
-        self._carrier = carrier
+        self._transport = transport
         self._restore = restore
         self._settings = settings
         self._was_under_way = False
@@ -115,7 +120,7 @@ class Replicas:
             if isinstance(message, BeginRestore | Restore | AskRestored):
                 require_under_way(self._view, self._restore)
             try:
-                answer = await self._carrier.call(node, message, self._settings.calls.call_timeout_s + work_s)
+                answer = await self._transport.call(node, message, self._settings.calls.call_timeout_s + work_s)
                 raise_failure(answer)
                 if isinstance(answer, want):
                     return answer
@@ -133,7 +138,7 @@ class Replicas:
     async def _begin_again(self, node: str) -> None:
         """Mark a replica again: one that has lost its data has lost its mark too."""
         try:
-            await self._carrier.call(node, BeginRestore(self._restore), self._settings.calls.call_timeout_s)
+            await self._transport.call(node, BeginRestore(self._restore), self._settings.calls.call_timeout_s)
         except TimeTierError:
             return  # it is marked after the next request that fails
 

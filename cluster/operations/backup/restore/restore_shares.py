@@ -56,7 +56,7 @@ class RestoreOrder(NamedTuple):
         return rate_limiter(self.settings.bytes_per_s, site.view.now, site.rate_portion)
 
     def cold_tier(self, site: Site, limiter: RateLimiter) -> ColdTier:
-        cold = ColdTier(site.view, site.carrier, self.settings.calls, limiter, max_wait_s=self.settings.max_wait_s)
+        cold = ColdTier(site.view, site.transport, self.settings.calls, limiter, max_wait_s=self.settings.max_wait_s)
         cold.tokens = self.tokens
         cold.before_piece = partial(require_under_way, site.view, self.restore)
         cold.restore = self.restore
@@ -129,7 +129,7 @@ class _GroupRestore:
         self.settings = order.settings
         self.manifest = order.manifest
         self.limiter = order.limiter(site)
-        self.nodes = Replicas(site.view, site.carrier, order.restore, order.settings)
+        self.nodes = Replicas(site.view, site.transport, order.restore, order.settings)
         self.resending = asyncio.Lock()  # to one replica at a time, which bounds the memory
         owned = BucketSet.of(self.view.routing.buckets_of_storage_group(group), self.manifest.buckets)
         self.only = owned.mask if self.view.has_several_groups else None

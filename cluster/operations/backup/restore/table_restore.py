@@ -30,9 +30,9 @@ from ....access.requests.reads_and_writes import WriteRequest, write
 from ....access.requests.single_calls import read_stored_pages
 from ....base.support.formatting import instant
 from ....errors import Expired, InvalidRequest, TimeTierError, Unavailable, VersionConflict
-from ....infra.carriers.base import Carrier
 from ....infra.scripting.drive import drive
 from ....infra.scripting.view import View
+from ....infra.transports.base import Transport
 from ....model.keys import (
     MIN_TIMESTAMP,
     item_key,
@@ -151,7 +151,7 @@ class _Timeline:
 
 async def restore_table(
     view: View,
-    carrier: Carrier,
+    transport: Transport,
     target: Target,
     manifest: Manifest,
     choice: TableChoice,
@@ -172,8 +172,8 @@ async def restore_table(
     into = choice.table if choice.into is None else choice.into
     table, _ = table_bytes(choice.table), table_bytes(into)
     owner = None if choice.owner is None else owner_bytes(choice.owner)
-    plan, versions = PolicyPlan(set_policy), NewVersions(view, carrier, raise_base, manifest, into)
-    await drive(plan.add_table(view, manifest, choice.table, into), carrier)
+    plan, versions = PolicyPlan(set_policy), NewVersions(view, transport, raise_base, manifest, into)
+    await drive(plan.add_table(view, manifest, choice.table, into), transport)
     await asyncio.to_thread(require_all, target, manifest)
     saved = [one for one in manifest.saved_groups.groups if one.table == choice.table and owner is None]
     groups = await asyncio.to_thread(TableGroups, view, target, manifest, saved, into)
@@ -182,14 +182,14 @@ async def restore_table(
     report = TableRestoreReport(manifest.name, choice.table, into, warnings=erased.warnings)
     limiter = rate_limiter(bytes_per_s, view.now)
     with closing(source), closing(TableItems(target, manifest, source, [table], owner)) as items:
-        run = _TableRestore(view, carrier, choice, items, groups, erased, plan, versions, report, limiter)
+        run = _TableRestore(view, transport, choice, items, groups, erased, plan, versions, report, limiter)
         is_found = False
         while timelines := await asyncio.to_thread(items.next_timelines):
             is_found, owners = True, [split_timeline(timeline)[2] for timeline in timelines]
             for start in range(0, len(owners), _GROUP_TIMELINES):
                 await run.restore(owners[start : start + _GROUP_TIMELINES])
                 progress(items.parts_done, len(manifest.parts))
-    await drive(groups.release(), carrier)
+    await drive(groups.release(), transport)
     report.groups = sorted(f"{into}/{group.name}" for group in groups.held.values())
     if not (run.has_seen_items or report.items_expired or run.items_refused or report.errors):
         whose = "" if owner is None else f" of {owner_text(owner)}"
@@ -220,7 +220,7 @@ class _TableRestore:
     """Compares and writes the timelines of one `restore_table`."""
 
     view: View
-    carrier: Carrier
+    transport: Transport
     choice: TableChoice
     items: TableItems
     consumers: TableGroups
@@ -254,9 +254,9 @@ class _TableRestore:
         choice, report = self.choice, self.report
         pages = await self._read([one.key for one in group], b"", [len(one.chunk) + 1 for one in group])
         deleted = await self._deleted_in_the_original([one.owner for one in group])
-        await drive(self.erased.ask_cluster(self.view), self.carrier)
+        await drive(self.erased.ask_cluster(self.view), self.transport)
         if self.has_seen_items:
-            await drive(self.consumers.hold(), self.carrier)
+            await drive(self.consumers.hold(), self.transport)
         wanted = deque[_Timeline]()
         for at, one in enumerate(group):
             one.version, has_items = pages.versions[at], bool(pages.items[at])
@@ -296,7 +296,7 @@ class _TableRestore:
                 some.append(one := wanted.popleft())
                 count, size = count + len(one.chunk), size + _size(one.chunk)
             wanted.extendleft(await self._write(some))
-        await drive(self.consumers.save((one.owner, one.done) for one in group), self.carrier)
+        await drive(self.consumers.save((one.owner, one.done) for one in group), self.transport)
 
     def _refused(self, one: _Timeline, floor: bytes) -> int:
         """Return how many items of a timeline lie below `floor`, although the table's retention would keep them."""
@@ -433,12 +433,14 @@ class _TableRestore:
     async def _apply(self, requests: list[WriteRequest]) -> list[int | TimeTierError]:
         """Return the outcome of each request. Those without large values go in one batch."""
         small = {at: request for at, request in enumerate(requests) if not large_in(request)}
-        found = await drive(write(self.view, list(small.values()), _TIMEOUT_S, any_time=True), self.carrier)
+        found = await drive(write(self.view, list(small.values()), _TIMEOUT_S, any_time=True), self.transport)
         outcomes = dict(zip(small, found, strict=True))
         for at, request in enumerate(requests):
             if at not in small:
                 try:
-                    outcomes[at] = await drive(write_large(self.view, request, _TIMEOUT_S, any_time=True), self.carrier)
+                    outcomes[at] = await drive(
+                        write_large(self.view, request, _TIMEOUT_S, any_time=True), self.transport
+                    )
                 except (VersionConflict, Expired) as refusal:
                     outcomes[at] = refusal
         return [outcomes[at] for at in range(len(requests))]
@@ -475,7 +477,7 @@ class _TableRestore:
         ends_s = self.view.now() + _TIMEOUT_S
         while True:
             unknown = [key for key in keys if key not in horizons]
-            found = await drive(current_versions(self.view, unknown, self.view.settings.timeout_s), self.carrier)
+            found = await drive(current_versions(self.view, unknown, self.view.settings.timeout_s), self.transport)
             horizons |= found.horizons
             if len(horizons) == len(keys):
                 await self._ask_policy()
@@ -491,12 +493,12 @@ class _TableRestore:
         planned = self.plan.policies.get(into)
         policy = self.view.routing.topology.policy(into) if planned is None else planned.policy()
         if policy is not None:
-            bounds = await drive(explained_horizons(self.view, policy), self.carrier)
+            bounds = await drive(explained_horizons(self.view, policy), self.transport)
         self.kept_from, self.explained = map(timestamp_floor, bounds)
 
     async def _read(self, keys: list[bytes], before: bytes, limits: list[int]) -> PageResults:
         queries = ReadQueries(keys, [before] * len(keys), limits)
-        return await drive(read_stored_pages(self.view, queries, _TIMEOUT_S), self.carrier)
+        return await drive(read_stored_pages(self.view, queries, _TIMEOUT_S), self.transport)
 
     def _keys(self, table: str, owners: Iterable[bytes]) -> list[bytes]:
         return [timeline_key(table.encode(), owner, self.view.routing.topology.buckets) for owner in owners]

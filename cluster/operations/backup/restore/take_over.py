@@ -17,10 +17,10 @@ from ....access.consumers.group_erasure import await_recalls, recall_work
 from ....access.requests.single_calls import write_all
 from ....access.requests.write_requests import wipe_of
 from ....base.support.formatting import count
-from ....infra.carriers.base import Carrier
 from ....infra.scripting.drive import drive
 from ....infra.scripting.effects import Script
 from ....infra.scripting.view import View
+from ....infra.transports.base import Transport
 from ....model.keys import bucket_prefix, owner_in, timeline_key
 from ....model.timelines.erasures import (
     EVERY_TABLE,
@@ -56,10 +56,10 @@ class TakeOver(NamedTuple):
     notes: list[str]
 
 
-async def plan_take_over(view: View, carrier: Carrier, target: Target) -> TakeOver:
+async def plan_take_over(view: View, transport: Transport, target: Target) -> TakeOver:
     """Find out what it takes. Changes nothing. Raises the store's errors."""
     tag = cluster_tag(view.routing.topology.cluster_id)
-    role, records = await drive(role_of(view), carrier), await drive(read_all_records(view), carrier)
+    role, records = await drive(role_of(view), transport), await drive(read_all_records(view), transport)
     families = (await asyncio.to_thread(families_in, target)).add(tag, role)
     latest = [backups[0] for backups in families.backups.values()]
     folder, is_drill = await asyncio.to_thread(FolderErasures, target), families.is_drill(tag)
@@ -69,7 +69,7 @@ async def plan_take_over(view: View, carrier: Carrier, target: Target) -> TakeOv
     own = scopes_of(lacking_in(theirs, erasures_in(records))) if latest else set()
     notes = [f"this cluster will replace the one whose backups are in {target.uri}"] * is_drill + folder.warnings
     if own:  # records have no names
-        found = {owner for _, owner in await drive(_covered(view, own), carrier)}
+        found = {owner for _, owner in await drive(_covered(view, own), transport)}
         saved = await asyncio.to_thread(
             lambda: [one for one in timelines_of_users(target, latest[0]) if covers(own, one.table, one.owner)]
         )
@@ -77,7 +77,7 @@ async def plan_take_over(view: View, carrier: Carrier, target: Target) -> TakeOv
         erased = count(len({digest for digest, _ in own}), "owner")
         notes.append(f"it has erased {erased} whom no restore of these backups will bring back: {names or 'unknown'}")
     tables: dict[bytes, list[str]] = {}
-    for table, owner in await drive(_covered(view, scopes_of(lacking)), carrier):
+    for table, owner in await drive(_covered(view, scopes_of(lacking)), transport):
         tables.setdefault(owner, []).append(table)
     if tables:
         notes.append(f"it will erase {count(len(tables), 'owner')} whom the others have erased: {name_owners(tables)}")

@@ -150,7 +150,7 @@ class _BucketReader:
         bucket: _Bucket | None = None
         while place is not None:
             known = await asyncio.to_thread(self.earlier.offer, place.cursor, source.buckets.item)
-            states, place = await drive(dump.page(place, known), self.site.carrier)
+            states, place = await drive(dump.page(place, known), self.site.transport)
             bucket = await self._take_page(states, bucket)
             if place is not None:
                 self._report_progress(bucket_of(place.cursor))

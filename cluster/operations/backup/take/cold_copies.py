@@ -100,7 +100,7 @@ async def find_files(buckets: Sequence[int], calls: SinkSettings, site: Site) ->
     for start in range(0, len(buckets), _BUCKETS_AT_ONCE):
         script = strong_links(site.view, buckets[start : start + _BUCKETS_AT_ONCE], calls, owners=False)
         try:
-            links = await drive(script, site.carrier)
+            links = await drive(script, site.transport)
         except Unavailable:
             break  # the cut waits longer, and can say more
         named |= files_named_by((link for its in links.values() for link in its), site.view.routing)
@@ -113,7 +113,7 @@ async def find_files_of_cut(cut: GroupCut, calls: SinkSettings, site: Site) -> d
     named: dict[str, NamedFile] = {}
     place: DumpPosition | None = dump.start
     while place is not None:
-        states, place = await drive(dump.page(place), site.carrier)
+        states, place = await drive(dump.page(place), site.transport)
         named |= files_named_by((link for state in states for link in links_of(state)), site.view.routing)
     return named
 
@@ -133,7 +133,7 @@ class ColdCopier:
 
     def __init__(self, order: BackupOrder, site: Site, limiter: RateLimiter, earlier: Earlier) -> None:
         self.copies = Copies()
-        self.cold = ColdTier(site.view, site.carrier, order.settings.calls, limiter)
+        self.cold = ColdTier(site.view, site.transport, order.settings.calls, limiter)
         self.order = order
         self.site = site
         self.target = order.target

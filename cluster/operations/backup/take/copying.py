@@ -21,10 +21,10 @@ import numpy as np
 
 from ....base.support.backoff import doubled_s
 from ....errors import Corrupt, Unavailable
-from ....infra.carriers.base import Carrier
 from ....infra.scripting.drive import drive
 from ....infra.scripting.shares import ProgressSum, Runner, Share, Site, divided
 from ....infra.scripting.view import View
+from ....infra.transports.base import Transport
 from ....model.placement.bucket_set import BucketSet
 from ..archive.cold_files import RateLimiter
 from ..archive.dump import CutLost
@@ -57,7 +57,7 @@ class BackupCopier:
     """
 
     view: View
-    carrier: Carrier
+    transport: Transport
     runner: Runner
     order: BackupOrder
     needs: Sequence[Callable[[], None]]
@@ -83,7 +83,7 @@ class BackupCopier:
 
     async def _require_groups(self) -> None:
         """Raises Unavailable, also for a group whose turn would come hours later."""
-        await require_groups(self.view, self.carrier, sorted(self._needed_groups()))
+        await require_groups(self.view, self.transport, sorted(self._needed_groups()))
 
     def _needed_groups(self) -> set[int]:
         return {group for group, _ in self._unfinished}
@@ -103,7 +103,7 @@ class BackupCopier:
         while True:
             topology = self.view.routing.topology
             self._unfinished = {(group, 0) for group in range(topology.storage_groups)}
-            cut = await drive(take_cut(self.view, wanted), self.carrier)
+            cut = await drive(take_cut(self.view, wanted), self.transport)
             try:
                 return await while_checked(self._copy_from(cut), partial(self._renew, cut), RENEW_S)
             except CutLost as lost:
@@ -111,13 +111,13 @@ class BackupCopier:
                 if len(self.cuts_lost) > _SPARE_CUTS + topology.storage_groups * topology.storage_replicas:
                     raise Unavailable(f"the backup had to begin again {len(self.cuts_lost)} times ({lost})") from None
             finally:
-                await drive(end_cut(cut), self.carrier)
+                await drive(end_cut(cut), self.transport)
             self.view.on_stale()
             await asyncio.sleep(doubled_s(_PAUSE_S, len(self.cuts_lost) - 1, _LONGEST_PAUSE_S))
 
     async def _renew(self, cut: Cut) -> None:
         """Raises CutLost, also for a group whose turn would come much later."""
-        for group, why in (await drive(renew_cut(cut), self.carrier)).items():
+        for group, why in (await drive(renew_cut(cut), self.transport)).items():
             if group in self._needed_groups():
                 raise CutLost(why)
 
@@ -128,7 +128,7 @@ class BackupCopier:
         named = await self._find_files({group: partial(find_files_of_cut, one, calls) for group, one in cut.items()})
         await self._copy_files(named)
         self._require_files(named)
-        groups = GroupsWriter(self.view, self.carrier, order, self.survey.lone, self.limiter, cut, self.writer)
+        groups = GroupsWriter(self.view, self.transport, order, self.survey.lone, self.limiter, cut, self.writer)
         self.consumers = await groups.write()
         erased: Erased = {}
         # Survivors may have links and timelines of different times.

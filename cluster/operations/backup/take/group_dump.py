@@ -18,9 +18,9 @@ from ....access.consumers.groups import Group, list_timeline
 from ....access.consumers.membership import Membership
 from ....access.consumers.positions import POSITION, RECORD, PartitionRecord
 from ....access.consumers.work_keys import RESTORED
-from ....infra.carriers.base import Carrier
 from ....infra.scripting.drive import drive
 from ....infra.scripting.view import View
+from ....infra.transports.base import Transport
 from ....model.keys import bucket_of, item_key, split_item_key
 from ....model.messages import PUT, TimelineState
 from ....nodes.replica.state.rows import VERSION_BYTES, decode_row
@@ -45,7 +45,7 @@ class GroupsWriter:
     """Writes the files of groups, numbered like the `parts`. `lone`: the replicas that are read without a majority."""
 
     view: View
-    carrier: Carrier
+    transport: Transport
     order: BackupOrder
     lone: Sequence[LoneReplica]
     limiter: RateLimiter
@@ -118,7 +118,7 @@ class GroupsWriter:
         """Yield the pieces of the timeline at `start`."""
         place: DumpPosition | None = start
         while place is not None and place.cursor == start.cursor:
-            states, place = await drive(dump.page(place), self.carrier)
+            states, place = await drive(dump.page(place), self.transport)
             if states and states[0].timeline == start.cursor:
                 await self.limiter(states[0].nbytes())
                 yield states[0]

@@ -18,11 +18,11 @@ import msgspec
 import numpy as np
 
 from ....errors import Corrupt, InvalidRequest, Unavailable
-from ....infra.carriers.base import Carrier
 from ....infra.scripting.clocks import unconfirmed_time
 from ....infra.scripting.drive import drive
 from ....infra.scripting.shares import Connection, Runner
 from ....infra.scripting.view import View
+from ....infra.transports.base import Transport
 from ....model.keys import bucket_of, is_system
 from ....model.timelines.erasures import ERASURE_IDS
 from ....version import __version__
@@ -105,7 +105,7 @@ class BackupProgress:
 
 async def take_backup(
     view: View,
-    carrier: Carrier,
+    transport: Transport,
     target: Target,
     name: str,
     *,
@@ -119,8 +119,8 @@ async def take_backup(
     Raises InvalidRequest if that name exists already, Unavailable, Corrupt if a cold file is damaged in every copy.
     """
     settings = settings or BackupSettings()
-    runner = runner or Runner(Connection(view, carrier))
-    new_run = partial(_BackupRun, view, carrier, runner, target, check_backup_name(name), settings, progress)
+    runner = runner or Runner(Connection(view, transport))
+    new_run = partial(_BackupRun, view, transport, runner, target, check_backup_name(name), settings, progress)
     first = new_run()
     try:
         return await first.run()
@@ -136,7 +136,7 @@ class _BackupRun:
     """Carries out one `take_backup`."""
 
     view: View
-    carrier: Carrier
+    transport: Transport
     runner: Runner
     target: Target
     name: str
@@ -146,7 +146,7 @@ class _BackupRun:
     def __post_init__(self) -> None:
         self.report = BackupReport(self.name, self.target.uri)
         self.limiter: RateLimiter = rate_limiter(self.settings.bytes_per_s, self.view.now)
-        self.cold = ColdTier(self.view, self.carrier, self.settings.calls, self.limiter)
+        self.cold = ColdTier(self.view, self.transport, self.settings.calls, self.limiter)
         self.folder = OwnFolder(self.target, self.name, self.view.routing.topology.cluster_id)
         self.writer = PartWriter(self.target, self.name)
         self.survey = Survey()
@@ -161,7 +161,7 @@ class _BackupRun:
         if self.settings.from_survivors:
             if not self.settings.copy_cold:
                 raise InvalidRequest("a backup from survivors copies its cold files: leave out --reference-cold")
-            self.survey = await drive(survey(self.view, self.settings.calls), self.carrier)
+            self.survey = await drive(survey(self.view, self.settings.calls), self.transport)
             self.cold.absent = self.survey.absent_cold_nodes
         await asyncio.to_thread(self.folder.enter)
         try:
@@ -179,7 +179,9 @@ class _BackupRun:
     async def has_more_survivors(self) -> bool:
         """Return whether more groups are without a majority than when this run began."""
         with contextlib.suppress(Unavailable):
-            return len((await drive(survey(self.view, self.settings.calls), self.carrier)).lone) > len(self.survey.lone)
+            return len((await drive(survey(self.view, self.settings.calls), self.transport)).lone) > len(
+                self.survey.lone
+            )
         return False
 
     async def _take(self) -> None:
@@ -187,7 +189,7 @@ class _BackupRun:
         await self._inspect_target()
         groups = self.view.routing.topology.all_cold_groups
         consumers = await self._copy(began_us)
-        expected_us = await drive(unconfirmed_time(self.view), self.carrier)
+        expected_us = await drive(unconfirmed_time(self.view), self.transport)
         if self.survey.expected_us:  # only a replica that votes answers the usual question
             expected_us = min(self.survey.expected_us)
         topology = self.view.routing.topology
@@ -204,7 +206,7 @@ class _BackupRun:
         report.timelines = sum(part.timeline_count for part in self.read.parts)
         report.items = sum(part.item_count for part in self.read.parts)
         without_chunks = (
-            bool(self.files) and not self.survey.lone and await drive(never_had_chunks(self.view), self.carrier)
+            bool(self.files) and not self.survey.lone and await drive(never_had_chunks(self.view), self.transport)
         )
         manifest = Manifest(
             format=NEWEST_FORMAT,
@@ -319,7 +321,7 @@ class _BackupRun:
         may_write = partial(try_writing, self.target, self.name, self.view.routing.topology.cluster_id)
         copying = BackupCopier(
             self.view,
-            self.carrier,
+            self.transport,
             self.runner,
             order,
             needs=[await asyncio.to_thread(self.target.same_as_here, order.lease.file), may_write],

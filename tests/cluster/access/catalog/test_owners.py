@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
-from clusters.rebalancing_cluster import HookedCarrier, RebalancingCluster
+from clusters.rebalancing_cluster import HookedTransport, RebalancingCluster
 from clusters.three_tiers import NOW_US, POLICY, ThreeTiers
 from support import virtual_time
 from timetier.cluster.access.catalog.owner_pages import OwnerFacts
@@ -148,11 +148,11 @@ def test_each_owner_is_listed_once_while_buckets_move(tmp_path: Path) -> None:
                     if isinstance(message, AskOwners) and asked % 5 == 1:
                         await cluster.move(to, batches=1)
 
-                carrier = HookedCarrier(cluster, before)
+                transport = HookedTransport(cluster, before)
                 found: list[bytes] = []
                 cursor = bucket_prefix(0)
                 while cursor:
-                    part, cursor = await drive(list_timelines(cluster.view, b"t", b"", cursor, 20), carrier)
+                    part, cursor = await drive(list_timelines(cluster.view, b"t", b"", cursor, 20), transport)
                     found += [split_timeline(one.timeline)[2] for one in part]
                     assert all(
                         (one.items, one.newest, one.is_sure, one.has_more) == (1, 7, True, False) for one in part

@@ -44,7 +44,7 @@ def test_tables_are_listed_with_about_what_they_have(tmp_path: Path, monkeypatch
         ]
         assert listed[0] == TableFacts("empty", POLICY, True, 0, 0, 0, True)
         assert 60_000 < listed[2].nbytes < 120_000
-        by_age = await drive(table_size(tiers.store.view, "t", [NOW_US + 150, NOW_US + 450]), tiers.store.carrier)
+        by_age = await drive(table_size(tiers.store.view, "t", [NOW_US + 150, NOW_US + 450]), tiers.store.transport)
         assert by_age.items == [150, 300, 150]
         monkeypatch.setattr(table_listing, "OWNERS_LISTED", 50)
         monkeypatch.setattr(table_listing, "FEW_OWNERS", 0)
@@ -173,8 +173,8 @@ def test_a_new_table_with_a_similar_name_is_noticed(
         async def logged(name: str, owner: str) -> str:
             """Open a table as another client does, write one item to it, and return what is logged."""
             caplog.clear()
-            carrier = tiers.storage.network.carrier("other")
-            async with AsyncStore(carrier, tiers.storage.topology, FixedSource(), settings=PATIENT) as store:
+            transport = tiers.storage.network.transport("other")
+            async with AsyncStore(transport, tiers.storage.topology, FixedSource(), settings=PATIENT) as store:
                 await store.table(name).put(owner, 1, b"x")
             return "".join(
                 record.message for record in caplog.records if record.name.startswith("timetier.cluster.api.client")

@@ -200,7 +200,7 @@ async def one_step(cluster, mirror, max_changes):
 
 def test_what_a_dead_worker_has_applied_goes_too_and_its_work_keeps_its_keys(tmp_path):
     async def die_with_work(cluster, mirror, name):
-        store = AsyncStore(cluster.network.carrier(name), cluster.topology, cluster, random=Random(name))
+        store = AsyncStore(cluster.network.transport(name), cluster.topology, cluster, random=Random(name))
         async with store, store.table("t").consume("g", takeover_s=2) as consumer:
             work = await anext(consumer)
             mirror.apply(work)

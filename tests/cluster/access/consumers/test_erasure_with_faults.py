@@ -22,11 +22,11 @@ LEASE_S = 5.0
 
 
 def run(cluster, script):
-    return drive(script, cluster.store.carrier)
+    return drive(script, cluster.store.transport)
 
 
 def store_of_worker(cluster):
-    return AsyncStore(cluster.network.carrier("worker"), cluster.topology, cluster, random=Random(2))
+    return AsyncStore(cluster.network.transport("worker"), cluster.topology, cluster, random=Random(2))
 
 
 async def erase(cluster, owner):

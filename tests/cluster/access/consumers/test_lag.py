@@ -52,7 +52,7 @@ class Scene:
         await self.table.append_many([(owner, b"v") for owner in owners])
 
     async def lag(self, bookmarks: Bookmarks | None = None) -> Any:
-        (lag,) = await drive(measure_groups(self.store.view, None, bookmarks), self.store.carrier)
+        (lag,) = await drive(measure_groups(self.store.view, None, bookmarks), self.store.transport)
         return lag
 
     def cores(self) -> list[Any]:
@@ -62,8 +62,8 @@ class Scene:
 def play(folder: Path, body: Callable[[Scene], Awaitable[None]]) -> None:
     async def run() -> None:
         async with ScriptedCluster(folder) as cluster, asyncio.timeout(300):
-            carrier = cluster.network.carrier("consumer")
-            async with timetier.AsyncStore(carrier, cluster.topology, FixedSource(), settings=PATIENT) as store:
+            transport = cluster.network.transport("consumer")
+            async with timetier.AsyncStore(transport, cluster.topology, FixedSource(), settings=PATIENT) as store:
                 await body(Scene(cluster, store))
 
     virtual_time.run(run())
@@ -123,7 +123,7 @@ def test_a_lag_that_stays_unknown_is_an_alarm(tmp_path: Path) -> None:
         async def connect() -> AsyncIterator[Any]:
             if is_down:
                 raise Unavailable("no majority")
-            yield scene.store.view, scene.store.carrier
+            yield scene.store.view, scene.store.transport
 
         def shown() -> tuple[list[str], list[float], list[float]]:
             router: Any = {"node": "router", "state": "serving", "consumers": watch.groups}

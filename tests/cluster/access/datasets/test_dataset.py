@@ -201,7 +201,7 @@ def small_fragments(tiers: BlockingTiers, **more: Any) -> tuple[LiveData, BlockS
     table = tiers.table().asynchronous
     settings = OverlaySettings(fragment_bytes=4_000)
     data = tiers.store.run(live_data_of(access_to(table), text=False, times=False, settings=settings))
-    return data, BlockSource(table.store.view, table.store.carrier, tiers.store.run, b"t", **more)
+    return data, BlockSource(table.store.view, table.store.transport, tiers.store.run, b"t", **more)
 
 
 @pytest.mark.medium

@@ -6,13 +6,13 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from clusters.rebalancing_cluster import HookedCarrier, RebalancingCluster
+from clusters.rebalancing_cluster import HookedTransport, RebalancingCluster
 from clusters.scripted_cluster import Items
 from support import virtual_time
 from timetier.cluster.access.datasets.live_blocks import live_blocks
 from timetier.cluster.access.datasets.overlays import OverlaySettings
-from timetier.cluster.infra.carriers.base import Carrier
 from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.infra.transports.base import Transport
 from timetier.cluster.model.keys import item_key
 from timetier.cluster.model.messages import AskOverlay, Message
 
@@ -32,9 +32,9 @@ def test_a_dataset_has_all_blocks_and_what_hides_their_rows_whenever_buckets_mov
             await cluster.sink("t", 1_000, "first")
             await asyncio.gather(*(cluster.put(timeline, {item_key(50): None}) for timeline in timelines))
 
-            async def opened(carrier: Carrier) -> list[Facts]:
+            async def opened(transport: Transport) -> list[Facts]:
                 settings = OverlaySettings(buckets=8)
-                fragments = await drive(live_blocks(cluster.view, b"t", settings), carrier)
+                fragments = await drive(live_blocks(cluster.view, b"t", settings), transport)
                 return sorted((b.bucket, b.file, b.offset, b.items) for part in fragments for b in part.blocks())
 
             expected = await opened(cluster.client)
@@ -49,7 +49,7 @@ def test_a_dataset_has_all_blocks_and_what_hides_their_rows_whenever_buckets_mov
                     if isinstance(message, AskOverlay) and asked % 5 == 1:
                         await cluster.move(to, batches=1)
 
-                assert await opened(HookedCarrier(cluster, before)) == expected
+                assert await opened(HookedTransport(cluster, before)) == expected
                 await cluster.move(to)
                 assert await opened(cluster.client) == expected
 

@@ -75,7 +75,7 @@ def taken(tiers: BlockingTiers, objects: MemoryObjects) -> tuple[ds.Dataset, Liv
     """A dataset whose reader finds these objects at the cluster's URL."""
     table = access_to(tiers.table().asynchronous)
     data = tiers.store.run(live_data_of(table, text=False, times=False, settings=OverlaySettings()))
-    source = BlockSource(table.view, table.carrier, tiers.store.run, b"t", opener=lambda *_: objects)
+    source = BlockSource(table.view, table.transport, tiers.store.run, b"t", opener=lambda *_: objects)
     return open_dataset("t", data.fragments, data.shape, source.read), data, source
 
 

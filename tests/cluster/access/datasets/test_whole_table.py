@@ -18,7 +18,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.dataset as ds
 import pytest
-from clusters.rebalancing_cluster import HookedCarrier, RebalancingCluster
+from clusters.rebalancing_cluster import HookedTransport, RebalancingCluster
 from clusters.storage_cluster import DAY_US, NUMBERS, POLICY
 from clusters.sync_tiers import NOW_US, BlockingTiers, tiers_in_thread
 from support import page_examples, virtual_time
@@ -76,7 +76,7 @@ def rows_of(batches: Iterable[pa.RecordBatch]) -> Rows:
 def watched(tiers: BlockingTiers, before: Callable[[str, Message], Awaitable[None]], **shape: bool) -> TableScan:
     """Return a scan that awaits `before` ahead of each request."""
     cluster: Any = tiers.tiers
-    access = access_to(tiers.table().asynchronous)._replace(carrier=HookedCarrier(cluster, before))
+    access = access_to(tiers.table().asynchronous)._replace(transport=HookedTransport(cluster, before))
     return TableScan(access, tiers.store.run, DatasetColumns(POLICY, **{"text": False, "times": False, **shape}))
 
 
@@ -205,7 +205,7 @@ def test_buckets_move_between_any_two_requests(tmp_path: Path, monkeypatch: pyte
                         await cluster.move(to, batches=1)
 
                 listing = partial(list_timelines, cluster.view)
-                access = TableAccess("t", policy, cluster.view, HookedCarrier(cluster, before), listing)
+                access = TableAccess("t", policy, cluster.view, HookedTransport(cluster, before), listing)
                 scan = TableScan(access, run, DatasetColumns(policy, text=False, times=False))
                 assert await asyncio.to_thread(rows_of, scan.batches(selection)) == rows
                 await cluster.move(to)

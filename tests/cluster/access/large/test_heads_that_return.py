@@ -27,10 +27,10 @@ from timetier.cluster.access.requests.spans import TimelineSpan, read_span
 from timetier.cluster.access.requests.write_requests import WriteRequest
 from timetier.cluster.api.client.arguments import append_request
 from timetier.cluster.api.client.store import AsyncStore
-from timetier.cluster.infra.carriers.base import CallError
 from timetier.cluster.infra.scripting.drive import drive
 from timetier.cluster.infra.scripting.effects import Script
 from timetier.cluster.infra.scripting.health.speed_watch import SpeedWatch
+from timetier.cluster.infra.transports.base import CallError
 from timetier.cluster.model.blocks.link import FENCE_KEY, hold_key, horizon_key
 from timetier.cluster.model.keys import bucket_of, is_system, parts_timeline, system_timeline
 from timetier.cluster.model.messages import APPEND, DELETE, ERASE, PUT, Message, Write
@@ -90,17 +90,17 @@ class Stepped:
 
 
 def lose_the_answer_to_an_append(cluster: ClockedCluster) -> None:
-    carrier: Any = cast("SpeedWatch", cluster.store.carrier).below
-    call = carrier.call
+    transport: Any = cast("SpeedWatch", cluster.store.transport).below
+    call = transport.call
 
     async def lossy(node: str, message: Message, timeout_s: float) -> Message:
         answer: Message = await call(node, message, timeout_s)
         if isinstance(message, Write) and APPEND in message.kinds:
-            carrier.call = call
+            transport.call = call
             raise CallError("the connection ended", sent=True)
         return answer
 
-    carrier.call = lossy
+    transport.call = lossy
 
 
 async def check_place(cluster: ClockedCluster, place: Appended) -> None:
@@ -131,8 +131,8 @@ def test_a_span_that_ends_at_a_copy_is_no_append(tmp_path: Path) -> None:
 
 def test_a_repeated_append_that_arrives_after_its_key_has_expired_finds_its_parts(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
-        carrier: Any = cast("SpeedWatch", cluster.store.carrier).below
-        call, delayed = carrier.call, list[tuple[str, Message]]()
+        transport: Any = cast("SpeedWatch", cluster.store.transport).below
+        call, delayed = transport.call, list[tuple[str, Message]]()
 
         async def delaying(node: str, message: Message, timeout_s: float) -> Any:
             if isinstance(message, Write) and APPEND in message.kinds and not delayed:
@@ -141,7 +141,7 @@ def test_a_repeated_append_that_arrives_after_its_key_has_expired_finds_its_part
             return await call(node, message, timeout_s)
 
         place = await cluster.table.append("a", VALUE, idempotency_key="key")
-        carrier.call = delaying
+        transport.call = delaying
         assert await cluster.table.append("a", VALUE, idempotency_key="key") == place
         cluster.passed_us += 2 * DAY_US
         await asyncio.sleep(HEARD_S)
@@ -156,7 +156,7 @@ def test_a_repeated_append_that_arrives_after_its_key_has_expired_finds_its_part
 
 
 def client_of(cluster: ScriptedCluster) -> AsyncStore:
-    return AsyncStore(cluster.network.carrier("user"), cluster.topology, FixedSource(), settings=PATIENT)
+    return AsyncStore(cluster.network.transport("user"), cluster.topology, FixedSource(), settings=PATIENT)
 
 
 async def values_after_a_collection(cluster: ScriptedCluster, table: str = "t") -> list[bytes]:

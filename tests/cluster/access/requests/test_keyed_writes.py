@@ -64,7 +64,7 @@ WRITES: list[Callable[[AsyncTable], Callable[..., Awaitable[Any]]]] = [
 
 
 def connect(cluster: InProcessCluster, name: str, settings: ClientSettings = PATIENT) -> AsyncStore:
-    return AsyncStore(cluster.network.carrier(name), cluster.topology, FixedSource(), settings=settings)
+    return AsyncStore(cluster.network.transport(name), cluster.topology, FixedSource(), settings=settings)
 
 
 @asynccontextmanager

@@ -177,7 +177,7 @@ def test_a_store_merges_by_its_settings() -> None:
         settings = replace(
             client_settings(), batch_items=7, batch_bytes=3 << 20, max_batches=2, patience_s=0.009, timeout_s=4.0
         )
-        store = AsyncStore(MemoryNetwork().carrier("client"), make_topology(), FixedSource(), settings=settings)
+        store = AsyncStore(MemoryNetwork().transport("client"), make_topology(), FixedSource(), settings=settings)
         expected = lane_limits(batch_items=7, batch_bytes=3 << 20, max_batches=2, patience_s=0.009, max_wait_s=4.0)
         assert store._items._limits == store._pages._limits == expected
         assert store._writes._limits == replace(expected, piece_items=7, window_high=store._writes._limits.window_high)

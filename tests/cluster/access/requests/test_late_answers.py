@@ -31,7 +31,7 @@ def test_a_write_ends_with_the_first_good_answer_whoever_gives_it() -> None:
             return None
 
         model.fault = slow
-        store = AsyncStore(model.network.carrier("client"), make_topology(), FixedSource(), settings=SETTINGS)
+        store = AsyncStore(model.network.transport("client"), make_topology(), FixedSource(), settings=SETTINGS)
         async with store:
             loop = asyncio.get_running_loop()
             began = loop.time()

@@ -24,10 +24,10 @@ from support.read_answers import values_of
 from timetier.benchmarks.harness.nodes import SECRET, NodeProcesses, topology_in
 from timetier.cluster.access.requests.read_requests import ReadQueries, ReadQuery
 from timetier.cluster.access.requests.reads_and_writes import WriteRequest, read_items, write
-from timetier.cluster.infra.carriers.base import CallError
-from timetier.cluster.infra.carriers.direct import DirectCarrier, host_id
 from timetier.cluster.infra.scripting.drive import drive
 from timetier.cluster.infra.scripting.view import View
+from timetier.cluster.infra.transports.base import CallError
+from timetier.cluster.infra.transports.direct import DirectTransport, host_id
 from timetier.cluster.model.config.model import CacheConfig, Config, StorageConfig, TableConfig
 from timetier.cluster.model.keys import item_key, timeline_key
 from timetier.cluster.model.messages import (
@@ -67,22 +67,22 @@ BIG = timeline_key(b"t", b"big", BUCKETS)
 
 
 @contextlib.asynccontextmanager
-async def carrier_to(topology: Topology) -> AsyncIterator[DirectCarrier]:
-    carrier = DirectCarrier(bytes.fromhex(SECRET), host_id=host_id())
-    carrier.update(topology.addresses)
+async def transport_to(topology: Topology) -> AsyncIterator[DirectTransport]:
+    transport = DirectTransport(bytes.fromhex(SECRET), host_id=host_id())
+    transport.update(topology.addresses)
     try:
-        yield carrier
+        yield transport
     finally:
-        await carrier.close()
+        await transport.close()
 
 
 class Storm:
     """Writers and readers that don't wait for one another. `outcomes`: how often each thing was the answer."""
 
-    def __init__(self, topology: Topology, carriers: list[DirectCarrier]) -> None:
+    def __init__(self, topology: Topology, transports: list[DirectTransport]) -> None:
         self.storage = [topology.storage_node(0, replica) for replica in range(3)]
         self.cache = topology.cache_node(0, 0)
-        self.carriers = carriers
+        self.transports = transports
         self.ends_at = time.monotonic() + STORM_S
         self.outcomes: Counter[str] = Counter()
         self.acknowledged: list[bytes] = []
@@ -96,7 +96,7 @@ class Storm:
                 group.create_task(self.read_on(number))
 
     async def write_on(self, number: int) -> None:
-        carrier, node = self.carriers[number % len(self.carriers)], self.storage[number % 3]
+        transport, node = self.transports[number % len(self.transports)], self.storage[number % 3]
         while time.monotonic() < self.ends_at:
             self.requests += 1
             timeline = timeline_key(b"t", b"owner-%d" % self.requests, BUCKETS)
@@ -105,26 +105,26 @@ class Storm:
             message = Write(
                 1, [timeline], [request_id], pack_i64([0]), pack_i64([-1]), pack_u32([1]), bytes((PUT,)), *columns, 8000
             )
-            answer = await self.call(carrier, node, message)
+            answer = await self.call(transport, node, message)
             if isinstance(answer, Written):
                 self.outcomes[f"written {answer.outcomes[0]}"] += 1
                 if answer.outcomes[0] == OK:
                     self.acknowledged.append(timeline)
 
     async def read_on(self, number: int) -> None:
-        carrier = self.carriers[number % len(self.carriers)]
+        transport = self.transports[number % len(self.transports)]
         node = [self.cache, *self.storage][number % 4]
         while time.monotonic() < self.ends_at:
-            answer = await self.call(carrier, node, ReadPages(1, [BIG], [b""], pack_u32([PAGE_ITEMS]), 8000))
+            answer = await self.call(transport, node, ReadPages(1, [BIG], [b""], pack_u32([PAGE_ITEMS]), 8000))
             if isinstance(answer, Pages):
                 assert answer.outcomes[0] in (OK, UNAVAILABLE)
                 self.outcomes[f"read {answer.outcomes[0]}"] += 1
                 assert answer.outcomes[0] != OK or {item.value for item in answer.items[0]} == {VALUE}
 
-    async def call(self, carrier: DirectCarrier, node: str, message: Message) -> Message | None:
+    async def call(self, transport: DirectTransport, node: str, message: Message) -> Message | None:
         """The answer; None when there is none, or when it is a refusal, which must say when to come back."""
         try:
-            answer = await carrier.call(node, message, 10.0)
+            answer = await transport.call(node, message, 10.0)
         except CallError as error:
             self.outcomes["not sent" if not error.sent else "no answer"] += 1
             await asyncio.sleep(0.05)
@@ -142,21 +142,21 @@ class Storm:
 class Client:
     """One well-behaved client."""
 
-    def __init__(self, topology: Topology, carrier: DirectCarrier) -> None:
+    def __init__(self, topology: Topology, transport: DirectTransport) -> None:
         self.view = View(topology, now=time.monotonic, random=Random(1), settings=client_settings())
-        self.carrier = carrier
+        self.transport = transport
         self.number = 0
 
     async def write(self, timeline: bytes, keys: list[bytes]) -> None:
         request = WriteRequest(timeline, bytes((PUT,)) * len(keys), keys, [VALUE] * len(keys))
-        (version,) = await drive(write(self.view, [request], 10), self.carrier)
+        (version,) = await drive(write(self.view, [request], 10), self.transport)
         assert isinstance(version, int), version
 
     async def missing(self, timelines: list[bytes]) -> list[bytes]:
         found: list[Any] = []
         for start in range(0, len(timelines), 100):
             queries = [ReadQuery(timeline, item_key(1)) for timeline in timelines[start : start + 100]]
-            results = await drive(read_items(self.view, ReadQueries.of(queries), 10), self.carrier)
+            results = await drive(read_items(self.view, ReadQueries.of(queries), 10), self.transport)
             assert not results.errors
             found += results.items
         values = values_of(found)
@@ -175,7 +175,7 @@ class Client:
         return statistics.median(times)
 
     async def status(self, node: str) -> dict[str, Any]:
-        answer = await self.carrier.call(node, StatusRequest(), 5.0)
+        answer = await self.transport.call(node, StatusRequest(), 5.0)
         assert isinstance(answer, Status)
         return dict(json.loads(answer.body))
 
@@ -185,13 +185,13 @@ def test_ten_times_what_nodes_can_hold_is_refused_with_a_hint_and_does_no_harm()
     async def body(folder: Path) -> None:
         topology = topology_in(folder, CONFIG)
         async with contextlib.AsyncExitStack() as stack:
-            client = Client(topology, await stack.enter_async_context(carrier_to(topology)))
+            client = Client(topology, await stack.enter_async_context(transport_to(topology)))
             await client.write(timeline_key(b"t", b"first", BUCKETS), [item_key(1)])
             for start in range(0, PAGE_ITEMS, 10):
                 await client.write(BIG, [item_key(at) for at in range(start, start + 10)])
             calm_s = await client.latency_s()
-            carriers = [await stack.enter_async_context(carrier_to(topology)) for _ in range(6)]
-            storm = Storm(topology, carriers)
+            transports = [await stack.enter_async_context(transport_to(topology)) for _ in range(6)]
+            storm = Storm(topology, transports)
             await storm.run()
             statuses = {node: await client.status(node) for node in [*storm.storage, storm.cache]}
             report = {node: (status["peak_mb"], status["budget_mb"]) for node, status in statuses.items()}

@@ -52,8 +52,8 @@ async def stall(model: ModelStore, table: AsyncTable, seconds: float) -> None:
 def test_a_paused_node_leaves_time_for_the_next_one_after_a_stall(call: str, stall_s: float) -> None:
     async def scenario() -> float:
         model = ModelStore(make_topology())
-        carrier = model.network.carrier("client")
-        async with AsyncStore(carrier, make_topology(), FixedSource(), settings=SETTINGS) as store:
+        transport = model.network.transport("client")
+        async with AsyncStore(transport, make_topology(), FixedSource(), settings=SETTINGS) as store:
             table, loop = store.table("moments"), asyncio.get_running_loop()
             await stall(model, table, stall_s)
             assert store.view.adaptive_timeout.slowest_s(loop.time()) > stall_s / 2
@@ -71,8 +71,8 @@ def test_a_paused_node_leaves_time_for_the_next_one_after_a_stall(call: str, sta
 def test_a_read_passes_a_paused_cache_node_and_a_paused_replica(stall_s: float) -> None:
     async def scenario() -> None:
         model = ModelStore(make_topology())
-        carrier = model.network.carrier("client")
-        async with AsyncStore(carrier, make_topology(), FixedSource(), settings=SETTINGS) as store:
+        transport = model.network.transport("client")
+        async with AsyncStore(transport, make_topology(), FixedSource(), settings=SETTINGS) as store:
             table = store.table("moments")
             await stall(model, table, stall_s)
             for node in store.view.suspicion.names():
@@ -91,7 +91,7 @@ def test_a_node_that_is_paused_after_it_has_worked_for_long_leaves_time_for_the_
         model = ModelStore(make_topology())
         settings = ClientSettings(timeout_s=5.0, attempt_timeout_s=2.0)
         async with AsyncStore(
-            model.network.carrier("client"), make_topology(), FixedSource(), settings=settings
+            model.network.transport("client"), make_topology(), FixedSource(), settings=settings
         ) as store:
             first = first_choice(store, call)
 
@@ -113,7 +113,7 @@ def test_a_short_time_out_leaves_time_for_the_next_replica(timeout_s: float) -> 
         model = ModelStore(make_topology())
         settings = ClientSettings(timeout_s=timeout_s, attempt_timeout_s=1.0)
         async with AsyncStore(
-            model.network.carrier("client"), make_topology(), FixedSource(), settings=settings
+            model.network.transport("client"), make_topology(), FixedSource(), settings=settings
         ) as store:
             model.network.hold("client", first_choice(store, "put"))
             assert await store.table("moments").put("alice", 1, b"v") == 1

@@ -115,8 +115,8 @@ async def opened(folder: Path) -> AsyncIterator[tuple[View, Any, bytes]]:
     """Give a view of a cluster, a function that runs a script there, and an internal timeline."""
     async with ScriptedCluster(folder) as cluster:
         view = View(cluster.topology, now=asyncio.get_running_loop().time, random=Random(1), settings=client_settings())
-        carrier = cluster.network.carrier("user")
-        yield view, lambda script: drive(script, carrier), Internal.LEASES.timeline(cluster.topology.buckets)
+        transport = cluster.network.transport("user")
+        yield view, lambda script: drive(script, transport), Internal.LEASES.timeline(cluster.topology.buckets)
 
 
 def test_each_of_many_concurrent_updates_is_applied_once(tmp_path: Path) -> None:

@@ -40,7 +40,7 @@ def test_a_read_gives_a_node_that_is_gone_up_long_before_its_time_is_over(caches
     async def scenario() -> float:
         topology = make_topology(caches=caches)
         model = ModelStore(topology)
-        async with AsyncStore(model.network.carrier("client"), topology, FixedSource(), settings=SETTINGS) as store:
+        async with AsyncStore(model.network.transport("client"), topology, FixedSource(), settings=SETTINGS) as store:
             table = store.table("moments")
             await table.put("alice", 1, b"v")
             model.network.hold("client", store.view.routing.cache_order(ALICE)[0])
@@ -59,7 +59,7 @@ def test_the_second_attempt_of_a_read_is_not_at_a_node_behind_the_same_link() ->
     async def scenario() -> tuple[float, list[str]]:
         topology = three_machines()
         model = ModelStore(topology)
-        async with AsyncStore(model.network.carrier("client"), topology, FixedSource(), settings=SETTINGS) as store:
+        async with AsyncStore(model.network.transport("client"), topology, FixedSource(), settings=SETTINGS) as store:
             table = store.table("moments")
             await table.put("alice", 1, b"v")
             caches = store.view.routing.cache_order(ALICE)
@@ -84,7 +84,7 @@ def test_a_node_that_is_there_but_slow_keeps_its_read() -> None:
     async def scenario() -> list[str]:
         topology = make_topology(caches=2)
         model = ModelStore(topology)
-        async with AsyncStore(model.network.carrier("client"), topology, FixedSource(), settings=SETTINGS) as store:
+        async with AsyncStore(model.network.transport("client"), topology, FixedSource(), settings=SETTINGS) as store:
             table = store.table("moments")
             await table.put("alice", 1, b"v")
 
@@ -110,7 +110,7 @@ def test_calls_succeed_where_every_node_takes_seconds_even_for_a_ping() -> None:
             await asyncio.sleep(2.5 if isinstance(message, Ping) else 8.0)
             return None
 
-        async with AsyncStore(model.network.carrier("client"), topology, FixedSource(), settings=SETTINGS) as store:
+        async with AsyncStore(model.network.transport("client"), topology, FixedSource(), settings=SETTINGS) as store:
             table = store.table("moments")
             model.fault = fault
             await asyncio.gather(*(table.put(f"owner {number}", 1, b"v") for number in range(200)))
@@ -125,7 +125,7 @@ def test_a_write_is_not_given_up_early() -> None:
     async def scenario() -> list[str]:
         topology = make_topology()
         model = ModelStore(topology)
-        async with AsyncStore(model.network.carrier("client"), topology, FixedSource(), settings=SETTINGS) as store:
+        async with AsyncStore(model.network.transport("client"), topology, FixedSource(), settings=SETTINGS) as store:
             first = store.view.routing.storage_order(ALICE)[0]
             model.network.hold("client", first)
             asyncio.get_running_loop().call_later(0.3, model.network.heal)

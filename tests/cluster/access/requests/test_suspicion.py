@@ -144,7 +144,7 @@ def with_store(scenario: Callable[[ModelStore, AsyncStore], object]) -> None:
     async def run() -> None:
         topology = make_topology()
         model = ModelStore(topology)
-        async with AsyncStore(model.network.carrier("client"), topology, FixedSource(), settings=SETTINGS) as store:
+        async with AsyncStore(model.network.transport("client"), topology, FixedSource(), settings=SETTINGS) as store:
             await scenario(model, store)  # type: ignore[misc]
 
     virtual_time.run(run())

@@ -28,7 +28,7 @@ def test_a_restart_of_the_router_is_no_warning_and_a_long_absence_is_one(monkeyp
         view = View(small_topology(), now=lambda: 10.0 * len(warnings), random=Random(1), settings=client_settings())
         poller = topology_poller.TopologyPoller(
             AbsentRouter(), view, cast(Any, None)
-        )  # no topology arrives for a carrier
+        )  # no topology arrives for a transport
         await enough.wait()
         await poller.stop()
 

@@ -22,7 +22,7 @@ def play(scenario: Callable[[AsyncTable, ModelStore], Awaitable[None]], **settin
         model = ModelStore(make_topology())
         chosen = client_settings(**{"back_off_s": 0.001, **settings})
         async with AsyncStore(
-            model.network.carrier("client"), make_topology(), FixedSource(), settings=chosen
+            model.network.transport("client"), make_topology(), FixedSource(), settings=chosen
         ) as store:
             await scenario(store.table("moments"), model)
 

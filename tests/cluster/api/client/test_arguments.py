@@ -141,7 +141,7 @@ def test_an_odd_value_of_one_caller_fails_nobody_else() -> None:
         topology = make_topology()
         model = ModelStore(topology)
         async with AsyncStore(
-            model.network.carrier("client"), topology, FixedSource(), settings=client_settings()
+            model.network.transport("client"), topology, FixedSource(), settings=client_settings()
         ) as store:
             table = store.table("moments")
             odd: list[Any] = [np.bytes_(b"v"), Data(b"v"), *NO_VALUES]

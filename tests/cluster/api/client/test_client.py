@@ -1,4 +1,4 @@
-"""The asyncio client over the memory carrier, with a small faithful store behind it."""
+"""The asyncio client over the memory transport, with a small faithful store behind it."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class World:
     def __init__(self, topology: Topology, settings: ClientSettings) -> None:
         self.model = ModelStore(topology)
         self.source = FixedSource()
-        self.store = AsyncStore(self.model.network.carrier("client"), topology, self.source, settings=settings)
+        self.store = AsyncStore(self.model.network.transport("client"), topology, self.source, settings=settings)
         self.moments: AsyncTable = self.store.table("moments")
 
     def sent(self, kind: type[Any]) -> list[Any]:
@@ -131,7 +131,7 @@ def test_page_tokens_hold_for_another_client_and_for_items_that_come_later() -> 
         await world.moments.put("alice", 99, b"newer")
         await world.moments.delete("alice", 6)
         async with AsyncStore(
-            world.model.network.carrier("other"), make_topology(), FixedSource(), settings=client_settings()
+            world.model.network.transport("other"), make_topology(), FixedSource(), settings=client_settings()
         ) as other:
             page = await other.table("moments").timeline("alice", before=token, limit=3)
         assert [item.timestamp for item in page.items] == [5, 4, 3], "the item that the token names is gone"
@@ -199,7 +199,7 @@ def test_a_client_that_knows_no_version_of_a_long_timeline_writes_to_it() -> Non
         for n in range(20):
             await world.moments.put("alice", n, b"v")
         async with AsyncStore(
-            world.model.network.carrier("other"), make_topology(), FixedSource(), settings=client_settings()
+            world.model.network.transport("other"), make_topology(), FixedSource(), settings=client_settings()
         ) as other:
             assert await other.table("moments").put("alice", 100, b"v") == 21
 

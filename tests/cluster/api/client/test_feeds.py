@@ -105,7 +105,7 @@ def test_parts_of_several_nodes_are_merged_whatever_node_fails(groups: int, cach
         model = ModelStore(shape)
         source = FixedSource()
         settings = ClientSettings(timeout_s=5.0, attempt_timeout_s=0.2, back_off_s=0.001, back_off_max_s=0.01)
-        async with AsyncStore(model.network.carrier("client"), shape, source, settings=settings) as store:
+        async with AsyncStore(model.network.transport("client"), shape, source, settings=settings) as store:
             table = store.table("moments")
             owners = [f"author {number}" for number in range(40)]
             await table.put_many([(owner, at, b"") for at in range(5) for owner in owners])

@@ -41,8 +41,8 @@ from timetier.cluster.nodes.storage.count_reads import CountReads
 
 
 def another_client(tiers: ThreeTiers, name: str) -> AsyncTable:
-    carrier = tiers.storage.network.carrier(name)
-    return AsyncStore(carrier, tiers.storage.topology, FixedSource(), settings=PATIENT).table("t")
+    transport = tiers.storage.network.transport(name)
+    return AsyncStore(transport, tiers.storage.topology, FixedSource(), settings=PATIENT).table("t")
 
 
 def count_in_parts_of(tiers: ThreeTiers, items: int) -> None:

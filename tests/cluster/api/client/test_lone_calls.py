@@ -26,9 +26,9 @@ from timetier import BadValue, Batch, InvalidRequest, OutcomeUnknown, Store, Tab
 from timetier.cluster.api.client import lone_calls
 from timetier.cluster.api.client.sync_store import _unpickled_store
 from timetier.cluster.base.support import callers, client_threads
-from timetier.cluster.infra.carriers import blocking
-from timetier.cluster.infra.carriers.direct import NodeTls
 from timetier.cluster.infra.scripting.health.suspicion import Suspicion
+from timetier.cluster.infra.transports import blocking
+from timetier.cluster.infra.transports.direct import NodeTls
 from timetier.cluster.model.keys import timeline_key
 from timetier.cluster.model.messages import Failure, Message, Ping, ReadPages, Write
 
@@ -421,7 +421,7 @@ def test_a_new_secret_ends_the_connections_of_the_old_one(start: Start) -> None:
             server.accept(SECRET[::-1], SECRET)
 
     async def use() -> None:
-        store._store.carrier.use_secret(SECRET[::-1])  # type: ignore[attr-defined]
+        store._store.transport.use_secret(SECRET[::-1])  # type: ignore[attr-defined]
 
     nodes.thread.run(accept())
     store.run(use())
@@ -434,10 +434,10 @@ def test_a_connection_checks_the_certificate(start: Start, fault: str) -> None:
     nodes = start("tls")
     table = (store := nodes.open()).table("moments")
     store.run(table.asynchronous.timeline("a"))
-    carrier = connections_of(store)._carrier
-    assert carrier.tls is not None
+    transport = connections_of(store)._transport
+    assert transport.tls is not None
     stranger = NodeTls(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
-    carrier.tls = stranger if fault == "authority" else carrier.tls._replace(name="another.example")
+    transport.tls = stranger if fault == "authority" else transport.tls._replace(name="another.example")
     table.timeline("a")
     until(lambda: connections_of(store)._missed and not connections_of(store)._tasks.running)
     assert not connections_of(store).idle and not nodes.spares()

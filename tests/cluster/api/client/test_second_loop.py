@@ -54,7 +54,7 @@ CALLS: dict[str, Callable[[AsyncTable], Awaitable[Any]]] = {
 async def opened() -> AsyncTable:
     topology = make_topology()
     table = AsyncStore(
-        WatchModel(topology).network.carrier("client"), topology, FixedSource(), settings=client_settings()
+        WatchModel(topology).network.transport("client"), topology, FixedSource(), settings=client_settings()
     ).table("moments")
     await table.put("a", AT, b"x")
     return table

@@ -87,7 +87,7 @@ def test_every_method_answers_as_its_asynchronous_twin(world: World) -> None:
 
 @pytest.mark.parametrize(("face", "twin"), [(Table, AsyncTable), (Store, AsyncStore)])
 def test_both_faces_have_the_same_methods_arguments_and_docstrings(face: type, twin: type) -> None:
-    inner = {"carrier", "view", "ray_dataset", "policies"}
+    inner = {"transport", "view", "ray_dataset", "policies"}
     inner |= {
         "write_all",
         "write_one",

@@ -36,7 +36,7 @@ async def opened(**shape: int) -> AsyncIterator[tuple[AsyncTable, WatchModel]]:
     topology = make_topology(**shape)
     model = WatchModel(topology)
     async with AsyncStore(
-        model.network.carrier("client"), topology, FixedSource(), settings=client_settings()
+        model.network.transport("client"), topology, FixedSource(), settings=client_settings()
     ) as store:
         yield store.table("moments"), model
 
@@ -451,7 +451,7 @@ def open_store() -> Store:
     async def connect() -> AsyncStore:
         topology = make_topology()
         return AsyncStore(
-            WatchModel(topology).network.carrier("client"), topology, FixedSource(), settings=client_settings()
+            WatchModel(topology).network.transport("client"), topology, FixedSource(), settings=client_settings()
         )
 
     return Store.open(connect)

@@ -9,9 +9,9 @@ import pytest
 from fakes.memory_network import MemoryNetwork
 from support import virtual_time
 from timetier.cluster.errors import InvalidRequest, TooLarge
-from timetier.cluster.infra.carriers.base import CallError, Carrier
 from timetier.cluster.infra.scripting.drive import drive
 from timetier.cluster.infra.scripting.effects import Call, CallFailed, Script, Sleep, side_by_side
+from timetier.cluster.infra.transports.base import CallError, Transport
 from timetier.cluster.model.messages import MAX_FRAME_BYTES, BlockBytes, Failure, FileList, Message, Ping
 
 
@@ -34,11 +34,11 @@ class Echo:
         return message
 
 
-def carrier(echo: Echo) -> Carrier:
+def transport(echo: Echo) -> Transport:
     net = MemoryNetwork()
     for name in ("a", "b", "c"):
         net.register(name, echo.handle)
-    return net.carrier("client")
+    return net.transport("client")
 
 
 def calls(*nodes: str, timeout_s: float = 5.0) -> list[Call]:
@@ -54,10 +54,14 @@ def test_calls_of_one_list_are_made_in_parallel_and_answered_in_order() -> None:
 
     async def body() -> None:
         first, later = Echo(), Echo(together=3)
-        assert await drive(script_of_one(), carrier(first)) == [BlockBytes(b"a")]
+        assert await drive(script_of_one(), transport(first)) == [BlockBytes(b"a")]
         # None of the three would be answered if they were not under way together.
-        assert await drive(script_of_three(), carrier(later)) == [BlockBytes(b"c"), BlockBytes(b"a"), BlockBytes(b"b")]
-        one, three, none = await drive(script(), carrier(Echo()))
+        assert await drive(script_of_three(), transport(later)) == [
+            BlockBytes(b"c"),
+            BlockBytes(b"a"),
+            BlockBytes(b"b"),
+        ]
+        one, three, none = await drive(script(), transport(Echo()))
         assert (len(one), len(three), none) == (1, 3, [])
 
     def script_of_one() -> Script[Any]:
@@ -77,11 +81,11 @@ def test_calls_without_an_answer_and_failures_are_results_like_others() -> None:
         return (yield calls("a", timeout_s=0.02))
 
     async def body() -> None:
-        failed, answered, refused = await drive(script(), carrier(Echo()))
+        failed, answered, refused = await drive(script(), transport(Echo()))
         assert failed == CallFailed("nobody", "nobody does not run", False)
         assert answered == BlockBytes(b"a")
         assert refused == Failure("InvalidRequest", "cursor: wrong", {})
-        (failed,) = await drive(late(), carrier(Echo(together=2)))
+        (failed,) = await drive(late(), transport(Echo(together=2)))
         assert (failed.node, failed.sent) == ("a", True)
 
     virtual_time.run(body())
@@ -94,7 +98,7 @@ def test_a_sleep_lasts_and_gives_the_time() -> None:
         return before_s, after_s
 
     async def body() -> None:
-        before_s, after_s = await drive(script(), carrier(Echo()))
+        before_s, after_s = await drive(script(), transport(Echo()))
         assert after_s - before_s >= 0.03
         assert 0 <= asyncio.get_running_loop().time() - after_s < 5
 
@@ -112,9 +116,9 @@ def test_a_script_can_finish_or_fail_without_any_effect() -> None:
         raise InvalidRequest("owner: missing")
 
     async def body() -> None:
-        assert await drive(done(), carrier(Echo())) == 3
+        assert await drive(done(), transport(Echo())) == 3
         with pytest.raises(InvalidRequest, match="owner"):
-            await drive(broken(), carrier(Echo()))
+            await drive(broken(), transport(Echo()))
 
     virtual_time.run(body())
 
@@ -132,9 +136,9 @@ def test_an_error_that_is_no_missing_answer_is_raised_inside_the_script(position
             return error.limit, (yield [Call("a", Ping(), 5.0)])
 
     async def body() -> None:
-        assert await drive(script(True), carrier(Echo())) == (MAX_FRAME_BYTES, [Ping()])
+        assert await drive(script(True), transport(Echo())) == (MAX_FRAME_BYTES, [Ping()])
         with pytest.raises(TooLarge):
-            await drive(script(False), carrier(Echo()))
+            await drive(script(False), transport(Echo()))
         assert asyncio.all_tasks() == {asyncio.current_task()}
 
     virtual_time.run(body())
@@ -152,7 +156,7 @@ def test_cancelling_the_driver_closes_the_script_and_gives_up_its_calls(nodes: l
 
     async def body() -> None:
         echo = Echo(together=99)
-        driver = asyncio.create_task(drive(script(), carrier(echo)))
+        driver = asyncio.create_task(drive(script(), transport(echo)))
         async with asyncio.timeout(5):
             while echo.arrived < len(nodes):  # noqa: ASYNC110
                 await asyncio.sleep(0)
@@ -169,7 +173,7 @@ def test_cancelling_the_driver_closes_the_script_and_gives_up_its_calls(nodes: l
 
 
 class Starved:
-    """A carrier to a node that answers nothing for `silent_s` seconds. `at_work`: what the kernel tells of it."""
+    """A transport to a node that answers nothing for `silent_s` seconds. `at_work`: what the kernel tells of it."""
 
     def __init__(self, silent_s: float, *, at_work: bool) -> None:
         self.silent_s = silent_s
@@ -190,8 +194,8 @@ def test_a_silent_node_keeps_its_call_while_the_kernel_says_that_it_has_work(at_
         (answer,) = yield [Call("a", BlockBytes(b"a"), 5.0, quiet_s=0.1, silence_s=0.1)]
         return answer
 
-    carrier: Any = Starved(3.0, at_work=at_work)
-    answer = virtual_time.run(drive(script(), carrier))
+    transport: Any = Starved(3.0, at_work=at_work)
+    answer = virtual_time.run(drive(script(), transport))
     assert answer == BlockBytes(b"a") if at_work else isinstance(answer, CallFailed)
 
 

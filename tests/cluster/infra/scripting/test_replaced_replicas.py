@@ -28,7 +28,7 @@ def test_no_listing_misses_a_write_by_the_word_of_a_replaced_replica(tmp_path: P
     async def body():
         async with ScriptedCluster(tmp_path / "first") as cluster:
             old = cluster.storage.pop(A)
-            await old._node.carrier.close()
+            await old._node.transport.close()
             try:
                 cluster.folder = tmp_path / "second"
                 cluster.folder.mkdir()
@@ -44,7 +44,7 @@ def test_no_listing_misses_a_write_by_the_word_of_a_replaced_replica(tmp_path: P
                 async def run(script, *args, **options):
                     view = View(cluster.topology, now=asyncio.get_running_loop().time, random=Random(1))
                     view.suspect(C)
-                    return await drive(script(view, *args, **options), outdated.carrier("client"))
+                    return await drive(script(view, *args, **options), outdated.transport("client"))
 
                 assert old.status()["state"] == "voting"
                 assert await run(tables_in_use, SINK) == [], "one replica alone may be behind"

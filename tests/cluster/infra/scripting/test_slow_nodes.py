@@ -142,7 +142,7 @@ def test_the_delay_of_a_disk_shows_a_hang_and_repeated_stalls_but_no_past_hiccup
 
 
 class SlowDiskOfB:
-    """A carrier on which only pings are answered."""
+    """A transport on which only pings are answered."""
 
     def begin(self, node: str, message: Any, timeout_s: float, then: Any) -> None:
         if isinstance(message, Ping):
@@ -152,8 +152,8 @@ class SlowDiskOfB:
 def test_a_write_in_flight_keeps_waiting_for_a_slow_node_while_other_calls_move_on() -> None:
     async def main() -> None:
         now, nodes = asyncio.get_running_loop().time, topology()
-        carrier: Any = SlowDiskOfB()
-        watch = SpeedWatch(carrier, Suspicion(now, first_s=1.0, longest_s=8.0), lambda: nodes, now)
+        transport: Any = SlowDiskOfB()
+        watch = SpeedWatch(transport, Suspicion(now, first_s=1.0, longest_s=8.0), lambda: nodes, now)
         write = Write(0, [], [], b"", b"", b"", b"", [], [], 1_000)
         written: list[Any] = []
         settled: list[Any] = []

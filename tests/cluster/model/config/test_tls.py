@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from servers.tls_files import NAMED_PEM, TLS_PEM
 from timetier.cluster.errors import ConfigError
-from timetier.cluster.infra.carriers.tls import Certificates
+from timetier.cluster.infra.transports.tls import Certificates
 from timetier.cluster.model.config.model import NetworkConfig
 
 

@@ -118,7 +118,7 @@ def test_every_call_takes_times_in_the_unit_of_its_table(per_second: int) -> Non
 
     async def scenario() -> None:
         async with AsyncStore(
-            ModelStore(topology).network.carrier("client"), topology, FixedSource(), settings=client_settings()
+            ModelStore(topology).network.transport("client"), topology, FixedSource(), settings=client_settings()
         ) as store:
             table = store.table("moments")
             await table.put("alice", days[0], b"0")

@@ -51,7 +51,7 @@ def test_an_early_read_serves_the_first_who_asks_for_the_same_rows_and_nobody_el
         network = MemoryNetwork()
         node = Node(network)
         counters = Counters()
-        reads = SharedBlockReads(network.carrier("cache"), counters=counters)
+        reads = SharedBlockReads(network.transport("cache"), counters=counters)
         reads.prefetch([early(1), early(1)])
         if arrived:
             node.gate.set()
@@ -76,7 +76,7 @@ def test_early_reads_leave_half_of_the_calls_to_others_and_their_blocks_take_bou
     async def main() -> None:
         network = MemoryNetwork()
         node = Node(network)
-        reads = SharedBlockReads(network.carrier("cache"), max_reads=8)
+        reads = SharedBlockReads(network.transport("cache"), max_reads=8)
         reads.prefetch([early(at) for at in range(100)])
         await settled()
         assert len(node.seen) == 4
@@ -101,7 +101,7 @@ def test_a_prefetched_block_is_not_taken_for_another_one_of_the_same_owner() -> 
     async def main() -> None:
         network = MemoryNetwork()
         Node(network).gate.set()
-        reads = SharedBlockReads(network.carrier("cache"))
+        reads = SharedBlockReads(network.transport("cache"))
         reads.prefetch([early(1)])
         await settled()
         assert await reads.call(NODE, question(2), 5.0) == BlockBytes(b"2")
@@ -115,7 +115,7 @@ def test_a_failed_prefetch_is_not_kept() -> None:
         node = Node(network)
         node.gate.set()
         node.answer = lambda message: Failure("Unavailable", "busy")
-        reads = SharedBlockReads(network.carrier("cache"))
+        reads = SharedBlockReads(network.transport("cache"))
         reads.prefetch([early(1)])
         await settled()
         node.answer = lambda message: BlockBytes(b"1")

@@ -17,8 +17,8 @@ from support.waiting import wait_for
 from timetier.cluster.base.support.cached_reads import CachedReads
 from timetier.cluster.base.support.counters import Counters
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.infra.carriers.base import CallError
-from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer, host_id
+from timetier.cluster.infra.transports.base import CallError
+from timetier.cluster.infra.transports.direct import DirectServer, DirectTransport, host_id
 from timetier.cluster.model.blocks.block import checksum, read_index
 from timetier.cluster.model.blocks.block_cache import BlockCache
 from timetier.cluster.model.keys import timeline_key
@@ -74,7 +74,7 @@ def test_block_reads_of_all_pages_share_one_limit_and_what_waits_costs_its_node_
     async def main() -> None:
         network = MemoryNetwork()
         node = SlowNode(network)
-        reads = SharedBlockReads(network.carrier("cache"), max_reads=3)
+        reads = SharedBlockReads(network.transport("cache"), max_reads=3)
         calls = [asyncio.create_task(reads.call("cold-0-0", question(n, timeout_ms=10_000), 5.0)) for n in range(10)]
         await wait_for(lambda: node.at_work == 3, "three reads under way")
         hasty = asyncio.create_task(reads.call("cold-0-0", question(99, timeout_ms=20), 5.0))
@@ -94,7 +94,7 @@ def test_a_read_that_all_its_callers_gave_up_leaves_the_line_and_one_that_some_w
         network = MemoryNetwork()
         node = SlowNode(network)
         counters = Counters()
-        reads = SharedBlockReads(network.carrier("cache"), max_reads=1, counters=counters)
+        reads = SharedBlockReads(network.transport("cache"), max_reads=1, counters=counters)
         first = asyncio.create_task(reads.call("cold-0-0", question(0, timeout_ms=10_000), 5.0))
         await wait_for(lambda: node.at_work == 1, "the first read")
         lost = [asyncio.create_task(reads.call("cold-0-0", question(1, timeout_ms=10_000), 5.0)) for _ in range(2)]
@@ -115,7 +115,7 @@ def test_a_node_is_told_to_read_no_block_after_its_reader_has_gone_on_to_the_nex
     async def main() -> None:
         network = MemoryNetwork()
         node = SlowNode(network)
-        reads = SharedBlockReads(network.carrier("cache"))
+        reads = SharedBlockReads(network.transport("cache"))
         with pytest.raises(CallError):
             await reads.call("cold-0-0", question(0, timeout_ms=10_000), 0.05)
         assert node.times_ms == [50]
@@ -128,7 +128,7 @@ def test_who_has_time_does_not_share_the_fate_of_a_read_that_has_none() -> None:
     async def main() -> None:
         network = MemoryNetwork()
         node = SlowNode(network)
-        reads = SharedBlockReads(network.carrier("cache"))
+        reads = SharedBlockReads(network.transport("cache"))
         hasty = asyncio.create_task(reads.call("cold-0-0", question(0, timeout_ms=20), 0.02))
         await wait_for(lambda: node.at_work == 1, "the first read")
         patient = [asyncio.create_task(reads.call("cold-0-0", question(0, timeout_ms=9_000), 5.0)) for _ in range(3)]
@@ -171,7 +171,7 @@ def test_a_cold_node_does_not_read_what_nobody_waits_for_any_more(tmp_path: Path
             0,
             tmp_path,
             topology(),
-            network.carrier("cold-0-0"),
+            network.transport("cold-0-0"),
             disks=1,
             read_threads=1,
             counters=Counters(),
@@ -276,7 +276,7 @@ def test_a_reader_that_gave_up_or_went_away_begins_no_further_block_reads(tmp_pa
                 "cache-0-0",
                 0,
                 storage.topology,
-                storage.network.carrier("cache-9"),
+                storage.network.transport("cache-9"),
                 budget_bytes=0,
                 page_items=64,
                 limits=ReadLimits(block_reads=2),
@@ -286,15 +286,15 @@ def test_a_reader_that_gave_up_or_went_away_begins_no_further_block_reads(tmp_pa
                 cache.handle, SECRET, begin=cache.begin, name="cache-0-0", unix_path=str(tmp_path / "s")
             )
             address = await server.start()
-            carrier = DirectCarrier(SECRET, host_id=host_id())
-            carrier.update({"cache-0-0": address})
+            transport = DirectTransport(SECRET, host_id=host_id())
+            transport.update({"cache-0-0": address})
             key = timeline_key(b"t", b"alice", storage.topology.buckets)
             timeout_ms = 3_000 if end == "deadline" else 60_000
             page = ReadPages(1, [key], [b""], pack_u32([windows]), timeout_ms)
-            waiting = asyncio.create_task(carrier.call("cache-0-0", page, 30.0))
+            waiting = asyncio.create_task(transport.call("cache-0-0", page, 30.0))
             await wait_for(lambda: len(seen) >= 2, "block reads")
             if end == "disconnect":
-                await carrier.close()
+                await transport.close()
             await asyncio.gather(waiting, return_exceptions=True)
             await wait_for(
                 lambda: not (cache._scheduler._heavy_tasks or cache._scheduler._heavy_jobs), "the end of its reads"
@@ -309,6 +309,6 @@ def test_a_reader_that_gave_up_or_went_away_begins_no_further_block_reads(tmp_pa
             assert isinstance(await cache.handle(item), FoundItems), "and others are served"
             await server.stop()
             await cache.stop()
-            await carrier.close()
+            await transport.close()
 
     asyncio.run(asyncio.wait_for(main(), 600))

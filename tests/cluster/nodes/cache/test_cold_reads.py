@@ -19,11 +19,11 @@ from support.read_answers import keys_of, travelled
 from support.waiting import wait_for
 from timetier.cluster.access.requests.reads_and_writes import WriteRequest, write
 from timetier.cluster.base.support.counters import Counters
-from timetier.cluster.infra.carriers.base import Carrier, Then
-from timetier.cluster.infra.carriers.layer import CarrierLayer
 from timetier.cluster.infra.scripting.drive import drive
 from timetier.cluster.infra.scripting.health.suspicion import Suspicion
 from timetier.cluster.infra.scripting.view import View
+from timetier.cluster.infra.transports.base import Then, Transport
+from timetier.cluster.infra.transports.layer import TransportLayer
 from timetier.cluster.model.keys import bucket_of, item_key, timeline_key
 from timetier.cluster.model.messages import (
     DELETE,
@@ -88,11 +88,11 @@ class CountingFiles(SystemFiles):
             yield opened
 
 
-class HeldQuestions(CarrierLayer):
-    """The carrier of a cache node. Between `hold` and `release`, only its first query to storage is sent."""
+class HeldQuestions(TransportLayer):
+    """The transport of a cache node. Between `hold` and `release`, only its first query to storage is sent."""
 
-    def __init__(self, carrier: Carrier) -> None:
-        super().__init__(carrier)
+    def __init__(self, transport: Transport) -> None:
+        super().__init__(transport)
         self._held: list[Callable[[], None]] | None = None
         self._is_first = False
 
@@ -105,10 +105,10 @@ class HeldQuestions(CarrierLayer):
             begin()
 
     async def call(self, node: str, message: Message, timeout_s: float) -> Message:
-        return await self._carrier.call(node, message, timeout_s)
+        return await self._transport.call(node, message, timeout_s)
 
     def begin(self, node: str, message: Message, timeout_s: float, then: Then) -> None:
-        begin = partial(self._carrier.begin, node, message, timeout_s, then)
+        begin = partial(self._transport.begin, node, message, timeout_s, then)
         if self._is_first and isinstance(message, Check):
             self._is_first = False
             begin()
@@ -118,7 +118,7 @@ class HeldQuestions(CarrierLayer):
             begin()
 
     async def close(self) -> None:
-        await self._carrier.close()
+        await self._transport.close()
 
 
 class Tiers:
@@ -156,7 +156,7 @@ class Tiers:
                 replica,
                 folder / name,
                 self.storage.topology,
-                self.network.carrier(name),
+                self.network.transport(name),
                 disks=1,
                 read_threads=2,
                 block_cache_bytes=cold_cache_bytes,
@@ -204,7 +204,7 @@ class Tiers:
 
     def open_cache(self, *, block_cache_bytes: int = 0) -> None:
         """A cache node that knows nothing yet."""
-        self.questions = HeldQuestions(self.network.carrier("cache-0-0"))
+        self.questions = HeldQuestions(self.network.transport("cache-0-0"))
         self.cache = CacheService(
             "cache-0-0",
             0,
@@ -372,7 +372,7 @@ def test_a_prefetched_block_never_hides_what_happened_before_the_version_was_con
             tiers.open_cache()
             tiers.questions.hold()
             found = asyncio.create_task(tiers.look(owner, 3))
-            await wait_for(lambda: len(tiers.cache._carrier._kept) == 1, "the early block")
+            await wait_for(lambda: len(tiers.cache._transport._kept) == 1, "the early block")
             await change
             tiers.questions.release()
             return await found

@@ -86,7 +86,7 @@ class World:
         settings = replace(SINK, has_disk_caches=True, call_timeout_s=call_timeout_s)
         view = self.tiers.store.view
         script = sink(view, [], run="purge", now_us=NOW_US, settings=settings, erase_within_s=600, purge=True)
-        return await drive(script, self.tiers.store.carrier)
+        return await drive(script, self.tiers.store.transport)
 
 
 def play(

@@ -172,8 +172,8 @@ def test_a_partial_feed_misses_only_the_owners_whose_blocks_it_needs(tmp_path: P
             await tiers.table.put_many([("sunk", NEWEST, b""), ("hot", NOW_US, b""), ("hot", NOW_US + 1, b"")])
             await tiers.sink_and_evict(NEWEST + DAY_US)
             await tiers.storage.stop_nodes(*tiers.storage.cold)
-            carrier, settings = tiers.storage.network.carrier("hasty"), client_settings(timeout_s=5.0)
-            store = AsyncStore(carrier, tiers.storage.topology, FixedSource(), settings=settings)
+            transport, settings = tiers.storage.network.transport("hasty"), client_settings(timeout_s=5.0)
+            store = AsyncStore(transport, tiers.storage.topology, FixedSource(), settings=settings)
             for limit, missing in ((2, []), (3, ["sunk"])):
                 page = await store.table("t").feed(["sunk", "hot"], limit=limit, partial=True)
                 assert ([item.owner for item in page.items], page.missing) == (["hot", "hot"], missing)

@@ -23,12 +23,12 @@ def test_pages_of_buckets_that_have_left_are_refused_at_once_and_others_stay(tmp
         async with RebalancingCluster(tmp_path) as cluster:
             timelines = [cluster.key("t", owner) for owner in OWNERS]
             await asyncio.gather(*(cluster.put(timeline, {item_key(1): b"old"}) for timeline in timelines))
-            carrier = cluster.network.carrier("cache-0-0")
+            transport = cluster.network.transport("cache-0-0")
             node = CacheService(
                 "cache-0-0",
                 0,
                 cluster.topology,
-                carrier,
+                transport,
                 budget_bytes=1 << 24,
                 page_items=64,
                 clock=virtual_time.clock(),
@@ -85,7 +85,7 @@ def test_reads_in_progress_end_when_the_timeline_moves(tmp_path: Path) -> None:
                 "cache-0-0",
                 0,
                 cluster.topology,
-                cluster.network.carrier("cache-0-0"),
+                cluster.network.transport("cache-0-0"),
                 budget_bytes=0,
                 page_items=64,
                 clock=virtual_time.clock(),
@@ -113,12 +113,12 @@ def test_a_cache_node_of_a_removed_group_sends_its_readers_away(tmp_path: Path) 
             await cluster.move(2)
             timeline = next(key for owner in OWNERS if bucket_of(key := cluster.key("t", owner)) in cluster.moving())
             await cluster.put(timeline, {item_key(1): b"value"})
-            carrier = cluster.network.carrier("cache-1-0")
+            transport = cluster.network.transport("cache-1-0")
             node = CacheService(
                 "cache-1-0",
                 1,
                 cluster.topology,
-                carrier,
+                transport,
                 budget_bytes=1 << 24,
                 page_items=64,
                 clock=virtual_time.clock(),

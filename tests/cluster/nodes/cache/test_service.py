@@ -1,4 +1,4 @@
-"""The cache node over the memory carrier: merging, bounds, refusals, and real storage replicas behind it."""
+"""The cache node over the memory transport: merging, bounds, refusals, and real storage replicas behind it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from support import virtual_time
 from support.read_answers import keys_of, travelled, values_of
 from support.waiting import wait_for
 from timetier.cluster.errors import InvalidRequest, TooLarge, Unavailable
-from timetier.cluster.infra.carriers.base import CallError
+from timetier.cluster.infra.transports.base import CallError
 from timetier.cluster.model.keys import item_key, timeline_key
 from timetier.cluster.model.messages import (
     INVALID,
@@ -71,7 +71,7 @@ class Node:
         for node in self.world.cold:
             self.network.register(node.name, self._handler(partial(self.world.cold_answer, node)))
         options = {"budget_bytes": 1 << 20, "page_items": 8, "clock": asyncio.get_running_loop().time, **options}
-        self.service = CacheService("cache-0-0", 0, topology(groups=groups), self.network.carrier("cache"), **options)
+        self.service = CacheService("cache-0-0", 0, topology(groups=groups), self.network.transport("cache"), **options)
 
     def _answer(self, replica: Replica, message: Message) -> Message:
         self.asked.append((replica.name, message))
@@ -363,12 +363,12 @@ def test_readers_of_one_block_share_one_read_of_it() -> None:
         window = node.world.sink(T, 0, block_rows=100)
         for number in range(3):
             node.world.apply_link(number, T, window)
-        carrier = SharedBlockReads(node.network.carrier("cache"))
+        transport = SharedBlockReads(node.network.transport("cache"))
         ref = window.refs[0]
         question = BlockRead(ref.file, ref.offset, ref.length, ref.crc)
         node.gate.clear()
-        calls = [asyncio.create_task(carrier.call("cold-0-0", question, 2.0)) for _ in range(8)]
-        hasty = asyncio.create_task(carrier.call("cold-0-0", question, 0.01))
+        calls = [asyncio.create_task(transport.call("cold-0-0", question, 2.0)) for _ in range(8)]
+        hasty = asyncio.create_task(transport.call("cold-0-0", question, 0.01))
         with pytest.raises(CallError):
             await hasty
         node.gate.set()
@@ -412,7 +412,7 @@ def test_reads_through_real_replicas_are_never_older_than_acknowledged_writes(
                 "cache-0-0",
                 0,
                 cluster.topology,
-                cluster.network.carrier("cache"),
+                cluster.network.transport("cache"),
                 budget_bytes=budget_bytes,
                 page_items=8,
                 clock=virtual_time.clock(),

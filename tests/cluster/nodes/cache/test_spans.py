@@ -126,7 +126,7 @@ def test_a_page_ends_where_items_expire_between_its_parts() -> None:
             return await node.service.handle(message)
 
         node.network.register("cache-0-0", expire_after_first_part)
-        async with AsyncStore(node.network.carrier("user"), topology(), FixedSource(), settings=PATIENT) as store:
+        async with AsyncStore(node.network.transport("user"), topology(), FixedSource(), settings=PATIENT) as store:
             page = await store.read_span(TimelineSpan(T, b"", b"", oldest=True), 10)
         assert [item.timestamp for item in page.items] == [0] and page.next is not None
 

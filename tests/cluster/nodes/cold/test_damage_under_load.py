@@ -65,7 +65,7 @@ class Tiers:
             "cache-0-0",
             0,
             storage.topology,
-            self.network.carrier("cache-0-0"),
+            self.network.transport("cache-0-0"),
             budget_bytes=0,
             page_items=64,
             block_cache_bytes=0,
@@ -81,7 +81,7 @@ class Tiers:
         await self.cache.start()
         self.network.register("cache-0-0", self.cache.handle)
         self.store = AsyncStore(
-            self.network.carrier("application"), self.storage.topology, Source(), settings=PATIENT, random=Random(2)
+            self.network.transport("application"), self.storage.topology, Source(), settings=PATIENT, random=Random(2)
         )
         self.table: AsyncTable = self.store.table("t")
 

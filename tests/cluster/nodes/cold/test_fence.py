@@ -155,7 +155,7 @@ def test_a_cold_node_takes_and_removes_nothing_for_a_stale_run(tmp_path: Path) -
 
 
 async def started(folder: Path) -> ColdService:
-    carrier = MemoryNetwork().carrier("cold-0-0")
-    node = ColdService("cold-0-0", 0, 0, folder, topology(), carrier, disks=2, read_threads=1, counters=Counters())
+    transport = MemoryNetwork().transport("cold-0-0")
+    node = ColdService("cold-0-0", 0, 0, folder, topology(), transport, disks=2, read_threads=1, counters=Counters())
     await node.start()
     return node

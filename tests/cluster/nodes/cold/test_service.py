@@ -56,7 +56,7 @@ class Group:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.network = MemoryNetwork()
-        self.client = self.network.carrier("client")
+        self.client = self.network.transport("client")
         self.nodes: list[ColdService] = []
 
     async def start(self) -> None:
@@ -329,14 +329,14 @@ def test_a_node_whose_folder_is_unusable_starts_and_says_so(tmp_path: Path) -> N
     (tmp_path / "node").write_text("a file, where a folder should be")
 
     async def body() -> None:
-        carrier = MemoryNetwork().carrier("cold-0-0")
+        transport = MemoryNetwork().transport("cold-0-0")
         node = ColdService(
             "cold-0-0",
             0,
             0,
             tmp_path / "node",
             topology(),
-            carrier,
+            transport,
             disks=1,
             read_threads=1,
             counters=Counters(),

@@ -41,8 +41,8 @@ def test_concurrent_appends_all_succeed_once_and_in_one_order(tmp_path: Path) ->
         async with StorageCluster(tmp_path) as cluster, contextlib.AsyncExitStack() as stack:
             tables = []
             for number in range(CLIENTS):
-                carrier = cluster.network.carrier(f"client {number}")
-                store = AsyncStore(carrier, topology(cache_nodes=0), FixedSource(), settings=PATIENT)
+                transport = cluster.network.transport(f"client {number}")
+                store = AsyncStore(transport, topology(cache_nodes=0), FixedSource(), settings=PATIENT)
                 tables.append((await stack.enter_async_context(store)).table("t"))
 
             async def restart() -> None:

@@ -82,7 +82,7 @@ def test_a_node_takes_no_wait_for_the_processor_for_a_slow_disk(
         number=0,
         identity=unused,
         topology=make_topology(),
-        carrier=unused,
+        transport=unused,
         config=StorageConfig(),
         counters=Counters(),
         now=disk.clock,

@@ -26,7 +26,7 @@ def _hurried(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def connect(group: ErasingGroup) -> AsyncStore:
-    return AsyncStore(group.network.carrier("app"), group.topology, FixedSource(), settings=PATIENT)
+    return AsyncStore(group.network.transport("app"), group.topology, FixedSource(), settings=PATIENT)
 
 
 def test_keys_outlast_the_loss_of_every_folder_in_turn(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from timetier.cluster.base.support.adaptive_timeout import AdaptiveTimeout
-from timetier.cluster.infra.carriers.base import CallError
+from timetier.cluster.infra.transports.base import CallError
 from timetier.cluster.model.messages import Message, Ping, Pong
 from timetier.cluster.nodes.storage.stall_detector import MAX_GAP_S, PATIENCE_S, StallDetector
 
@@ -24,8 +24,8 @@ class Bench:
         self.flushes_s = dict.fromkeys(PEERS, 0.001)
         self.runnable: tuple[str, ...] = ()  # peers that have work, as the kernel reports
         self.adaptive_timeout = AdaptiveTimeout()
-        carrier: Any = self
-        self.detector = StallDetector(carrier, lambda: self.now)
+        transport: Any = self
+        self.detector = StallDetector(transport, lambda: self.now)
 
     def begin(self, node: str, message: Message, timeout_s: float, then: Any) -> None:
         assert isinstance(message, Ping)

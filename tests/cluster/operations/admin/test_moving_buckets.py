@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from clusters.rebalancing_cluster import HookedCarrier, RebalancingCluster
+from clusters.rebalancing_cluster import HookedTransport, RebalancingCluster
 from support import virtual_time
 from support.verifying import verify_replicas
 from timetier.cluster.access.explain.explain import explain
@@ -25,8 +25,8 @@ async def load(cluster: RebalancingCluster) -> list[bytes]:
     return timelines
 
 
-def moving_before(cluster: RebalancingCluster, kind: type[Message], every: int, to: int) -> HookedCarrier:
-    """Return a carrier that has a batch move before every so many messages of a kind."""
+def moving_before(cluster: RebalancingCluster, kind: type[Message], every: int, to: int) -> HookedTransport:
+    """Return a transport that has a batch move before every so many messages of a kind."""
     asked = 0
 
     async def before(_node: str, message: Message) -> None:
@@ -35,7 +35,7 @@ def moving_before(cluster: RebalancingCluster, kind: type[Message], every: int, 
         if isinstance(message, kind) and (asked - 1) % every == 0:
             await cluster.move(to, batches=1)
 
-    return HookedCarrier(cluster, before)
+    return HookedTransport(cluster, before)
 
 
 @pytest.mark.full
@@ -66,8 +66,8 @@ def test_tiers_counts_every_bucket_once(tmp_path: Path, *, hears: bool) -> None:
             await load(cluster)
             cluster.hears = hears
             for to in (2, 1):
-                carrier = moving_before(cluster, AskAges, 1, to)
-                found = await drive(survey(cluster.view, now_us=10**12, exact=True), carrier)
+                transport = moving_before(cluster, AskAges, 1, to)
+                found = await drive(survey(cluster.view, now_us=10**12, exact=True), transport)
                 (table,) = found.tables
                 assert (table.table, sum(table.storage_items)) == ("t", len(OWNERS))
                 await cluster.move(to)
@@ -88,8 +88,8 @@ def test_explain_names_the_group_that_serves_the_timeline(tmp_path: Path) -> Non
                 found = await drive(explain(cluster.view, "t", owner, 1, b"", now_us=10**12), cluster.client)
                 assert (found.storage_group, found.version, found.proven) == (group, 1, True)
                 assert {replica.node[:9] for replica in found.replicas} == {f"storage-{group}"}
-            carrier = moving_before(cluster, AskTimeline, 100, 2)
-            found = await drive(explain(cluster.view, "t", owner, 1, b"", now_us=10**12), carrier)
+            transport = moving_before(cluster, AskTimeline, 100, 2)
+            found = await drive(explain(cluster.view, "t", owner, 1, b"", now_us=10**12), transport)
             assert (found.proven, [replica.state for replica in found.replicas]) == (True, ["agrees"] * 3)
 
     virtual_time.run(body())

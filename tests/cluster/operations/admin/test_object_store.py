@@ -186,7 +186,7 @@ async def restart_cold_nodes(tiers: ThreeTiers, folder: Path) -> None:
 def test_damage_stays_known_until_a_backup_mends_it(tmp_path: Path, harm: str) -> None:
     async def body(tiers: ThreeTiers) -> None:
         objects, backups = tiers.storage.objects, Target.of(str(tmp_path / "backups"))
-        access = tiers.store.view, tiers.store.carrier, backups
+        access = tiers.store.view, tiers.store.transport, backups
         ((key, data),) = files_of(objects).items()
         name, at = key.rpartition("/")[2], (await tiers.table.explain("alice")).links[0].blocks[0].offset + 10
         await take_backup(*access, "one")
@@ -222,7 +222,7 @@ def test_damage_stays_known_until_a_backup_mends_it(tmp_path: Path, harm: str) -
 
 def test_a_lost_file_of_a_dropped_table_is_forgotten_and_not_put_back(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
-        access = tiers.store.view, tiers.store.carrier, Target.of(str(tmp_path / "backups"))
+        access = tiers.store.view, tiers.store.transport, Target.of(str(tmp_path / "backups"))
         await take_backup(*access, "one")
         (key,) = files_of(tiers.storage.objects)
         del tiers.storage.objects.objects[key]
@@ -239,7 +239,7 @@ def test_a_lost_file_of_a_dropped_table_is_forgotten_and_not_put_back(tmp_path: 
 
 def test_a_backup_replaces_the_damaged_copy_of_an_earlier_one(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
-        access = tiers.store.view, tiers.store.carrier, Target.of(str(tmp_path / "backups"))
+        access = tiers.store.view, tiers.store.transport, Target.of(str(tmp_path / "backups"))
         await take_backup(*access, "one")
         (copy,) = (tmp_path / "backups/cold").iterdir()
         whole = copy.read_bytes()
@@ -255,7 +255,7 @@ class _Statuses:
     """The client, with the status that the actors of the nodes would give."""
 
     def __init__(self, tiers: ThreeTiers) -> None:
-        self.view, self.carrier, self._cluster = tiers.store.view, tiers.store.carrier, tiers.storage
+        self.view, self.transport, self._cluster = tiers.store.view, tiers.store.transport, tiers.storage
 
     async def status(self) -> dict[str, Any]:
         away = {name: {"state": "unreachable"} for name in self._cluster.topology.node_names()}

@@ -129,7 +129,7 @@ def test_positions_are_read_in_pages(old: Any, tmp_path: Path) -> None:
     target, store, found = Target.of(str(tmp_path)), old._store, []
     for name, scan_bytes in ("whole", 1 << 20), ("pages", 200):
         settings = BackupSettings(calls=SinkSettings(scan_bytes=scan_bytes))
-        old.run(take.take_backup(store.view, store.carrier, target, name, settings=settings))
+        old.run(take.take_backup(store.view, store.transport, target, name, settings=settings))
         found.append(
             [row for file in find_backup(target, name).saved_groups.files for row in read_group_rows(target, file)]
         )

@@ -14,12 +14,12 @@ from clusters.many_groups import ManyGroups
 from clusters.rebalancing_cluster import RebalancingCluster
 from clusters.scripted_cluster import ScriptedCluster
 from clusters.three_tiers import SINK
-from fakes.memory_network import MemoryCarrier, MemoryNetwork
+from fakes.memory_network import MemoryNetwork, MemoryTransport
 from support import virtual_time
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.infra.carriers.base import CallError
 from timetier.cluster.infra.scripting.drive import drive
 from timetier.cluster.infra.scripting.view import View
+from timetier.cluster.infra.transports.base import CallError
 from timetier.cluster.model.keys import bucket_of, item_key, split_item_key, timeline_key
 from timetier.cluster.model.messages import (
     AskCutRanks,
@@ -51,8 +51,8 @@ FILLED = list(range(2 * len(OWNERS)))
 CALLS = SinkSettings(scan_bytes=1 << 10, call_timeout_s=1)
 
 
-class Beside(MemoryCarrier):
-    """The carrier of a backup, which waits for `before(node, message)` ahead of each call."""
+class Beside(MemoryTransport):
+    """The transport of a backup, which waits for `before(node, message)` ahead of each call."""
 
     def __init__(self, cluster, before):
         super().__init__(cluster.network, "backup")
@@ -216,7 +216,7 @@ def test_a_replaced_replica_that_still_runs_is_in_no_majority(tmp_path: Path) ->
         a, b, c = (f"storage-0-{number}" for number in range(3))
         async with ScriptedCluster(tmp_path / "first") as cluster:
             old = cluster.storage.pop(a)
-            await old._node.carrier.close()
+            await old._node.transport.close()
             try:
                 cluster.folder = tmp_path / "second"
                 cluster.folder.mkdir()
@@ -229,7 +229,7 @@ def test_a_replaced_replica_that_still_runs_is_in_no_majority(tmp_path: Path) ->
                 for name, service in {a: old, b: cluster.storage[b], c: cluster.storage[c]}.items():
                     outdated.register(name, service.handle)
                 view = View(cluster.topology, now=asyncio.get_running_loop().time, random=Random(1))
-                cut = await drive(take_cut(view, all_buckets(cluster)), outdated.carrier("client"))
+                cut = await drive(take_cut(view, all_buckets(cluster)), outdated.transport("client"))
                 assert (old.status()["state"], cut[0].nodes) == ("voting", [b, c])
             finally:
                 await old.stop()

@@ -44,15 +44,15 @@ def test_erasures_add_files_from_the_log_until_one_replaces_them(
 
     async def body() -> None:
         async with ScriptedCluster(tmp_path / "c") as cluster:
-            view, carrier, counts = cluster.view, cluster.client, []
+            view, transport, counts = cluster.view, cluster.client, []
             tag, owners = cluster_tag(view.routing.topology.cluster_id), [b"%d" % number for number in range(7)]
             await cluster.put(cluster.key("t", owners[0]), {item_key(1): b"secret"})
-            await take_backup(view, carrier, target, "one")
+            await take_backup(view, transport, target, "one")
             folder = RecordFolder.of(lambda: target)
             for owner in owners:
-                await drive(record_erasure(view, "t", owner, ErasedOwner(2, [])), carrier)
+                await drive(record_erasure(view, "t", owner, ErasedOwner(2, [])), transport)
                 await asyncio.sleep(0.1)  # until each replica knows that it is chosen
-                await asyncio.gather(folder.update(view, carrier), folder.update(view, carrier))
+                await asyncio.gather(folder.update(view, transport), folder.update(view, transport))
                 counts.append(len(record_files(target)[tag]))
             assert counts == [1, 2, 3, 4, 4 + 1, 1, 2] and scans.call_count < len(owners)
             assert set(read_records(target, tag)[0]) == {record_id("t", owner) for owner in owners}

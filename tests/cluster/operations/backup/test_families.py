@@ -9,7 +9,7 @@ import asyncio
 
 import pytest
 from clusters.family import play_family
-from fakes.pickled_tasks import PausingCarrier
+from fakes.pickled_tasks import PausingTransport
 from timetier.cluster.access.catalog.erasure_records import erased_timeline
 from timetier.cluster.access.requests.write_requests import wipe_of
 from timetier.cluster.errors import InvalidRequest, Rejected, Unavailable
@@ -132,11 +132,11 @@ def test_nobody_reads_an_erased_owner_during_a_restore_and_a_late_command_erases
         manifest = find_backup(family.target, await family.backup(original))
         await family.erase(original, "ann")
         new = await family.new_member()
-        paused = PausingCarrier(new, "paused", lambda message: isinstance(message, RestoreWrite))
+        paused = PausingTransport(new, "paused", lambda message: isinstance(message, RestoreWrite))
         late = asyncio.create_task(restore_backup(new.connect().view, paused, new, family.target, manifest))
         await paused.has_paused.wait()
         assert new.storage["storage-0-0"].status()["reason"].startswith("the cluster is being restored")
-        report = await restore_backup(new.view, new.carrier, new, family.target, manifest)
+        report = await restore_backup(new.view, new.transport, new, family.target, manifest)
         assert "erased again 1 owner" in report.warnings[-1]
         await family.write(new, "posts", "ann")
         paused.goes_on.set()
@@ -168,6 +168,6 @@ def test_a_cluster_that_may_return_to_the_previous_release_takes_no_restore(tmp_
         manifest, new = find_backup(family.target, await family.backup(original)), await family.new_member()
         new.change_topology(cluster_version=7)
         with pytest.raises(InvalidRequest, match="upgrade --finish"):
-            await restore_backup(new.view, new.carrier, new, family.target, manifest)
+            await restore_backup(new.view, new.transport, new, family.target, manifest)
 
     play_family(tmp_path, steps)

@@ -13,11 +13,11 @@ import pytest
 from clusters.clocked_cluster import ClockedCluster, play
 from clusters.in_process import small_config
 from clusters.large_values import MIB, collect, large, timeline_of
-from clusters.rebalancing_cluster import HookedCarrier, RebalancingCluster
+from clusters.rebalancing_cluster import HookedTransport, RebalancingCluster
 from clusters.scripted_cluster import QUICK, ScriptedCluster
 from clusters.three_tiers import SINK
 from fakes.client_model import PATIENT, FixedSource
-from fakes.memory_network import MemoryCarrier
+from fakes.memory_network import MemoryTransport
 from support import virtual_time
 from support.backup_checks import check_backup
 from timetier.cluster.access.large.collector import Collector
@@ -53,7 +53,7 @@ def in_parts(text: object) -> bytes:
     return (MARKER + str(text).encode()).ljust(HEAD_BYTES)
 
 
-class Interrupted(MemoryCarrier):
+class Interrupted(MemoryTransport):
     """Lets something happen before each `DumpCut`."""
 
     def __init__(self, cluster: ClockedCluster, before: BeforeDump) -> None:
@@ -67,12 +67,12 @@ class Interrupted(MemoryCarrier):
 
 
 async def backed_up(
-    cluster: ClockedCluster, carrier: MemoryCarrier, settings: BackupSettings = ROW_BY_ROW
+    cluster: ClockedCluster, transport: MemoryTransport, settings: BackupSettings = ROW_BY_ROW
 ) -> tuple[dict[int, bytes], BackupReport]:
     """Take a backup, check it, and return its large values by timestamp."""
     await asyncio.sleep(0.1)
     target = Target.of(str(cluster.folder / "backups"))
-    report = await take_backup(cluster.store.view, carrier, target, "one", settings=settings)
+    report = await take_backup(cluster.store.view, transport, target, "one", settings=settings)
     manifest = find_backup(target, "one")
     checked, source = check_backup(target, manifest), ColdSource(target, manifest, None)
     assert checked.errors == []
@@ -142,7 +142,7 @@ def test_a_bucket_that_moves_between_a_head_and_its_parts(tmp_path: Path) -> Non
                     await put_and_collect()
 
             await put_and_collect()
-            await take_backup(cluster.view, HookedCarrier(cluster, before), target, "one", settings=ROW_BY_ROW)
+            await take_backup(cluster.view, HookedTransport(cluster, before), target, "one", settings=ROW_BY_ROW)
         checked = check_backup(target, find_backup(target, "one"))
         assert (left, checked.errors, checked.large_values) == ([], [], 1)
 
@@ -213,7 +213,7 @@ def test_a_cluster_a_table_and_an_owner_are_restored(tmp_path: Path) -> None:
     values = {("a", 1): large(1), ("a", 2): b"small", ("a", 50_000): large(2, 14 * MIB), ("b", 3): in_parts(3)}
 
     def client_of(cluster: ScriptedCluster) -> AsyncStore:
-        return AsyncStore(cluster.network.carrier("user"), cluster.topology, FixedSource(), settings=PATIENT)
+        return AsyncStore(cluster.network.transport("user"), cluster.topology, FixedSource(), settings=PATIENT)
 
     async def content(store: AsyncStore, table: str) -> dict[tuple[str, int], bytes]:
         return {(who, item.timestamp): item.value for who in "ab" async for item in store.table(table).iterate(who)}

@@ -7,7 +7,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from clusters.rebalancing_cluster import HookedCarrier, RebalancingCluster
+from clusters.rebalancing_cluster import HookedTransport, RebalancingCluster
 from clusters.scripted_cluster import QUICK, Items, ScriptedCluster
 from support import virtual_time
 from timetier.cluster.errors import InvalidRequest
@@ -52,8 +52,8 @@ def test_a_backup_has_every_timeline_once_whenever_its_bucket_moves(
                     if type(message) is kind and seen[kind] % every == 1:  # noqa: B023
                         await cluster.move(to, batches=1)
 
-                carrier = HookedCarrier(cluster, before)
-                report: BackupReport = await take_backup(cluster.view, carrier, target, name, settings=SMALL)
+                transport = HookedTransport(cluster, before)
+                report: BackupReport = await take_backup(cluster.view, transport, target, name, settings=SMALL)
                 assert report.timelines == len(timelines)
                 await cluster.move(to)
         for name in names:

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 from clusters.many_groups import play
-from fakes.pickled_tasks import PausingCarrier
+from fakes.pickled_tasks import PausingTransport
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.infra.scripting.shares import Runner
 from timetier.cluster.operations.backup.archive import leases
@@ -39,10 +39,12 @@ def test_of_two_backups_with_one_name_the_first_to_finish_stays_whole(tmp_path, 
         for number in range(2):
             await cluster.table.put_many([(owner, number, b"value") for owner in OWNERS])
             before = parts()
-            carrier = PausingCarrier(cluster, f"command-{number}", partial(has_more_than, len(before)))
-            taking = take_backup(cluster.store.view, carrier, target, "nightly", settings=BackupSettings(part_bytes=1))
-            runs.append((carrier, asyncio.create_task(taking)))
-            await carrier.has_paused.wait()
+            transport = PausingTransport(cluster, f"command-{number}", partial(has_more_than, len(before)))
+            taking = take_backup(
+                cluster.store.view, transport, target, "nightly", settings=BackupSettings(part_bytes=1)
+            )
+            runs.append((transport, asyncio.create_task(taking)))
+            await transport.has_paused.wait()
             assert before.items() <= parts().items()
         runs[winner][0].goes_on.set()
         await runs[winner][1]

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from clusters.many_groups import play
 from clusters.scripted_cluster import QUICK
-from fakes.pickled_tasks import PausingCarrier
+from fakes.pickled_tasks import PausingTransport
 from support.markers import marker
 from timetier.cluster.model.messages import AskRestored, BeginRestore, FileRemove, FileWrite, Restore, Write
 from timetier.cluster.model.placement.topology import BEGINNING, Restoring
@@ -49,17 +49,17 @@ def target(tmp_path_factory):
     return target
 
 
-async def restore(cluster, carrier, target):
+async def restore(cluster, transport, target):
     view, manifest = cluster.connect().view, find_backup(target, "one")
-    return await restore_backup(view, carrier, Control(cluster), target, manifest, settings=QUICK)
+    return await restore_backup(view, transport, Control(cluster), target, manifest, settings=QUICK)
 
 
 async def paused_restore(cluster, target, kind):
-    """Return the carrier and the task of a restore that is about to send a message of this kind."""
-    carrier = PausingCarrier(cluster, "paused", lambda message: isinstance(message, kind))
-    task = asyncio.create_task(restore(cluster, carrier, target))
-    await carrier.has_paused.wait()
-    return carrier, task
+    """Return the transport and the task of a restore that is about to send a message of this kind."""
+    transport = PausingTransport(cluster, "paused", lambda message: isinstance(message, kind))
+    task = asyncio.create_task(restore(cluster, transport, target))
+    await transport.has_paused.wait()
+    return transport, task
 
 
 @pytest.mark.parametrize("cold_groups", [1, 2], ids=["files are copied", "files are rewritten"])
@@ -69,7 +69,7 @@ def test_an_overtaken_restore_brings_no_erased_value_back_and_says_so_at_once(tm
         return {path: path.read_bytes() for path in tmp_path.glob("cold*/**/*.arrow*")}
 
     async def steps(cluster):
-        carrier, first = await paused_restore(cluster, target, kind)
+        transport, first = await paused_restore(cluster, target, kind)
         await restore(cluster, cluster.client, target)
         assert cold_files()
         for owner in OWNERS:
@@ -79,7 +79,7 @@ def test_an_overtaken_restore_brings_no_erased_value_back_and_says_so_at_once(tm
             await cluster.client.call(node, FileRemove([path.name]), 5.0)
         assert not cold_files()
         epoch, began_s = cluster.topology.epoch, cluster.now()
-        carrier.goes_on.set()
+        transport.goes_on.set()
         with pytest.raises(RestoreEnded, match=r"another command has ended the restore .* The cluster serves"):
             await first
         assert not cold_files() and cluster.topology.epoch == epoch and cluster.now() - began_s < QUICK.max_wait_s
@@ -90,9 +90,9 @@ def test_an_overtaken_restore_brings_no_erased_value_back_and_says_so_at_once(tm
 
 def test_a_restore_that_was_abandoned_says_so(tmp_path, target):
     async def steps(cluster):
-        carrier, first = await paused_restore(cluster, target, FileWrite)
+        transport, first = await paused_restore(cluster, target, FileWrite)
         await abandon_restore(cluster.store.view, cluster.client, Control(cluster))
-        carrier.goes_on.set()
+        transport.goes_on.set()
         with pytest.raises(RestoreEnded, match="was abandoned"):
             await first
         assert not list(tmp_path.glob("cold*/**/*.arrow*"))

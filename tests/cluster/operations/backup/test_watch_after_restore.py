@@ -40,7 +40,7 @@ async def opened(tmp_path: Path, name: str, backup: str = "") -> AsyncIterator[t
     """Start a cluster, and restore a backup to it after the client has connected."""
     async with (
         ScriptedCluster(tmp_path / name, name=name) as cluster,
-        AsyncStore(cluster.network.carrier("user"), cluster.topology, FixedSource(), settings=PATIENT) as store,
+        AsyncStore(cluster.network.transport("user"), cluster.topology, FixedSource(), settings=PATIENT) as store,
     ):
         table = store.table("t")
         if backup:

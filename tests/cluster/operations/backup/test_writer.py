@@ -34,7 +34,7 @@ def started(folder: Path) -> ScriptedCluster:
 
 def store_of(cluster: ScriptedCluster, config: Config) -> SimpleNamespace:
     runner = AsyncMock(return_value=Runner(Connection(cluster.view, cluster.client)))
-    return SimpleNamespace(config=config, view=cluster.view, carrier=cluster.client, is_in_ray=False, runner=runner)
+    return SimpleNamespace(config=config, view=cluster.view, transport=cluster.client, is_in_ray=False, runner=runner)
 
 
 def test_only_one_copy_of_a_cluster_takes_scheduled_backups_and_prunes(
@@ -124,7 +124,7 @@ def test_the_configured_folder_is_not_made_anew(tmp_path: Path, monkeypatch: pyt
             store: Any = SimpleNamespace(
                 config=config,
                 view=cluster.view,
-                carrier=cluster.client,
+                transport=cluster.client,
                 is_in_ray=True,
                 runner=store_of(cluster, config).runner,
                 router_call=router,

@@ -12,8 +12,8 @@ from support.statuses import actor_status
 from support.topologies import small_topology
 from timetier.cluster.base.support.latencies import Latencies
 from timetier.cluster.base.support.task_runner import TaskRunner
-from timetier.cluster.infra.carriers.base import CallError
-from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer
+from timetier.cluster.infra.transports.base import CallError
+from timetier.cluster.infra.transports.direct import DirectServer, DirectTransport
 from timetier.cluster.model.keys import timeline_key
 from timetier.cluster.model.messages import Message, Pong, ReadItems, Write
 from timetier.cluster.model.placement.address import Address
@@ -110,11 +110,11 @@ def test_a_server_reports_a_slow_write_without_its_value(
 
     async def main() -> None:
         server = DirectServer(handle, bytes(32), name="node", tcp_host="127.0.0.1", latencies=latencies)
-        carrier = DirectCarrier(bytes(32), host_id="")
-        carrier.update({"node": await server.start()})
+        transport = DirectTransport(bytes(32), host_id="")
+        transport.update({"node": await server.start()})
         write = Write(1, [timeline_key(b"t", b"ann", 64)], [], b"", b"", b"", b"", [], [b"private"], 0)
-        await carrier.call("node", write, 300)
-        await carrier.close()
+        await transport.call("node", write, 300)
+        await transport.close()
         await server.stop()
 
     asyncio.run(main())

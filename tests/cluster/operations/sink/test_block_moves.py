@@ -40,7 +40,7 @@ class GrowingWorld(SinkWorld):
         return move_blocks(view_of(self.shape, 100 + self.moves), **settled)
 
     async def move(self, **options: Any) -> MoveReport:
-        report: MoveReport = await drive(self.move_script(**options), self.network.carrier("sink"))
+        report: MoveReport = await drive(self.move_script(**options), self.network.transport("sink"))
         return report
 
     def groups_of_links(self) -> set[int]:
@@ -142,7 +142,7 @@ def test_a_move_can_end_at_any_step(tmp_path: Path, steps: int) -> None:
         world = await grown(tmp_path)
         world.change(ColdRebalancing(7, 1, 1, 2))
         with contextlib.suppress(Crashed):
-            await drive(crash_after(world.move_script(), steps), world.network.carrier("sink"))
+            await drive(crash_after(world.move_script(), steps), world.network.transport("sink"))
         world.check()
         if steps % 16 == 2:
             assert not (await world.run()).errors
@@ -161,13 +161,13 @@ def test_a_group_that_is_to_be_removed_takes_no_new_file(tmp_path: Path) -> None
     async def run() -> None:
         world = await grown(tmp_path)
         world.change(ColdRebalancing(9, 1, 2, 1))
-        carrier = world.network.carrier("sink")
-        answer = await carrier.call("cold-1-0", AskDisks(), 5.0)
+        transport = world.network.transport("sink")
+        answer = await transport.call("cold-1-0", AskDisks(), 5.0)
         assert isinstance(answer, Disks)
         assert set(answer.states) == {DISK_LEAVES}
         part = FileWrite("a-1.arrow", 0, 0, b"part", False, 0, 99)
-        assert isinstance(await carrier.call("cold-0-0", part, 5.0), FileWritten)
-        refusal = await carrier.call("cold-1-0", part, 5.0)
+        assert isinstance(await transport.call("cold-0-0", part, 5.0), FileWritten)
+        refusal = await transport.call("cold-1-0", part, 5.0)
         assert isinstance(refusal, Failure)
         assert "is to be removed" in refusal.message
         await world.stop()
@@ -181,7 +181,7 @@ def test_a_group_that_is_removed_keeps_no_partial_file(tmp_path: Path) -> None:
         world = await grown(tmp_path)
         world.change(ColdRebalancing(8, 1, 2, 2))
         part = FileWrite("a-1.arrow", 0, 0, b"part", False, 0)
-        assert isinstance(await world.network.carrier("sink").call("cold-1-0", part, 5.0), FileWritten)
+        assert isinstance(await world.network.transport("sink").call("cold-1-0", part, 5.0), FileWritten)
         world.change(ColdRebalancing(9, 1, 2, 1))
         assert (await world.move()).is_done
         assert not world.files("*.part")
@@ -214,7 +214,7 @@ def test_a_move_follows_a_rate_that_changes_while_it_waits(tmp_path: Path) -> No
                     view.update(world.shape)
 
         script = move_blocks(view, run="move", now_us=10_000_000_000, settings=SETTINGS)
-        report = await drive(impatient(script), world.network.carrier("sink"))
+        report = await drive(impatient(script), world.network.transport("sink"))
         assert (report.errors, report.buckets_left, pauses_s) == ((), 0, [RECHECK_S] * 5)
         assert world.groups_of_links() == {0, 1}
         await world.stop()

@@ -25,7 +25,7 @@ def damage(world: SinkWorld, name: str, copies: int = 3) -> None:
 async def paused_before_links(world: SinkWorld) -> tuple[Stepper, str]:
     """Return a run that has written its only file, and the file's name."""
     world.load(4, 10)
-    run = Stepper(world.script(settings=ONE_FILE), world.network.carrier("sink"))
+    run = Stepper(world.script(settings=ONE_FILE), world.network.transport("sink"))
     while not (isinstance(run.effect, list) and is_link_write(run.effect[0].message)):
         await run.step()
     return run, world.files()[0].name

@@ -77,7 +77,7 @@ async def run_at(world: SinkWorld, hours: float, **options: object) -> SinkRepor
 
 async def crashed_before(world: SinkWorld, message: type[Message], **options: object) -> Stepper:
     """A run that has ended right before it sent such a message for the first time (of links, if it is `Write`)."""
-    run = Stepper(world.script(**options), world.network.carrier("sink"))
+    run = Stepper(world.script(**options), world.network.transport("sink"))
     while True:
         found = run.effect[0].message if isinstance(run.effect, list) else None
         if isinstance(found, message) and (not isinstance(found, Write) or is_link_write(found)):
@@ -145,7 +145,7 @@ def test_grace_is_not_spent_while_a_run_is_paused_between_its_note_and_its_links
         await run_at(world, 0, settings=GRACE)
         first = names(world)
         write_again(world, 2, 5)
-        run = Stepper(world.script(settings=GRACE, now_us=10_000_000_000), world.network.carrier("sink"))
+        run = Stepper(world.script(settings=GRACE, now_us=10_000_000_000), world.network.transport("sink"))
         await up_to_links(run)
         await run.perform()  # hours after the note, for all that anybody knows; and nobody takes note
         run.crash()
@@ -251,7 +251,7 @@ def test_a_record_that_is_full_has_the_next_run_compare_all_files(tmp_path: Path
 def test_a_file_that_no_record_knows_of_is_not_removed_before_its_run_is_fenced(tmp_path: Path) -> None:
     async def body(world: SinkWorld) -> None:
         world.load(3, 10)
-        stale = Stepper(world.script(settings=ONE_FILE), world.network.carrier("sink"))
+        stale = Stepper(world.script(settings=ONE_FILE), world.network.transport("sink"))
         await up_to_links(stale)
         forget_files(world)
         report = await world.run(cut_offs=CutOffs(-1_000, 0))  # it links nothing, and only cleans up
@@ -268,7 +268,7 @@ def test_a_file_of_which_a_paused_run_has_linked_a_part_is_fenced_before_it_goes
     async def body(world: SinkWorld) -> None:
         monkeypatch.setattr(writer, "_WRITES_AT_ONCE", 1)  # the links of one bucket
         world.load(4, 5)
-        stale = Stepper(world.script(settings=ONE_FILE), world.network.carrier("sink"))
+        stale = Stepper(world.script(settings=ONE_FILE), world.network.transport("sink"))
         while not world.storage.all_links():
             await stale.step()
         await up_to_links(stale)

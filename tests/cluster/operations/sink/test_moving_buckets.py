@@ -7,14 +7,14 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from clusters.rebalancing_cluster import HookedCarrier, RebalancingCluster
+from clusters.rebalancing_cluster import HookedTransport, RebalancingCluster
 from clusters.scripted_cluster import SINK, Items
 from support import virtual_time
 from timetier.cluster.access.datasets.live_blocks import live_blocks
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.infra.carriers.base import Carrier
 from timetier.cluster.infra.scripting import bucket_ownership
 from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.infra.transports.base import Transport
 from timetier.cluster.model.keys import bucket_of, item_key
 from timetier.cluster.model.messages import AskVersions, Check, Message, Scan, Write
 from timetier.cluster.operations.admin.tiers import survey
@@ -37,11 +37,11 @@ async def load(cluster: RebalancingCluster, value: bytes = b"old") -> list[bytes
 
 
 async def run(
-    cluster: RebalancingCluster, name: str, carrier: Carrier | None = None, *, check_files: bool = False
+    cluster: RebalancingCluster, name: str, transport: Transport | None = None, *, check_files: bool = False
 ) -> SinkReport:
     task = TableSink(b"t", cluster.topology.tables["t"], ALL)
     script = sink(cluster.view, [task], run=name, now_us=0, settings=SINK, check_files=check_files)
-    return await drive(script, carrier or cluster.client)
+    return await drive(script, transport or cluster.client)
 
 
 async def all_sunk(cluster: RebalancingCluster) -> None:
@@ -144,7 +144,7 @@ def test_buckets_may_move_before_any_step_of_a_run(tmp_path: Path) -> None:
                         await cluster.move(to, batches=1)
 
                 # On a busy machine a bucket may be left to the next run, with an error.
-                await run(cluster, f"run-{number}", HookedCarrier(cluster, before), check_files=True)
+                await run(cluster, f"run-{number}", HookedTransport(cluster, before), check_files=True)
                 await cluster.move(to)
                 assert await cluster.pages(timelines) == expected
                 report = await run(cluster, f"after-{number}", check_files=True)

@@ -83,7 +83,7 @@ def lose_next_put(world: ObjectWorld) -> Callable[[], None]:
 async def held_before_links(world: ObjectWorld) -> Stepper:
     """Return a run that has written a file, and whose links are on their way."""
     world.load(3, 2, start=500)
-    run = Stepper(world.script(settings=ONE_FILE), world.network.carrier("held"))
+    run = Stepper(world.script(settings=ONE_FILE), world.network.transport("held"))
     while describe(run.effect) != "write links":
         await run.step()
     return run
@@ -100,7 +100,7 @@ async def move(world: ObjectWorld, runs: int = 1, **options: Any) -> MoveReport:
         world.now_s += 1
         settled = {"run": "move", "now_us": int(world.now_s * 1e6), "settings": ONE_FILE, **options}
         script = move_blocks(view_of(world.shape, int(world.now_s)), **settled)
-        report = await drive(script, world.network.carrier("mover"))
+        report = await drive(script, world.network.transport("mover"))
         if report.is_done:
             break
     return report
@@ -128,7 +128,7 @@ def test_one_node_is_enough_to_write_rewrite_remove_and_check(tmp_path: Path, do
 def test_a_node_that_dies_within_a_file_is_followed_by_the_next(tmp_path: Path) -> None:
     async def test(world: ObjectWorld) -> None:
         world.load(3, 12, start=500)
-        run = Stepper(world.script(settings=replace(ONE_FILE, piece_bytes=1_000)), world.network.carrier("sink"))
+        run = Stepper(world.script(settings=replace(ONE_FILE, piece_bytes=1_000)), world.network.transport("sink"))
         while describe(run.effect) != "copy to cold-0-0, last piece":
             await run.step()
         await world.stop("cold-0-0")
@@ -172,7 +172,7 @@ def test_with_the_store_in_trouble_the_sink_waits_and_items_expire(tmp_path: Pat
             assert len(world.objects.asked) < 200
             assert all(min(items) >= item_key(120) for items in world.visible().values())
             record, _ = await drive(
-                run_record.read_record(view_of(world.shape, 0), SETTINGS), world.network.carrier("x")
+                run_record.read_record(view_of(world.shape, 0), SETTINGS), world.network.transport("x")
             )
             assert (record.state, record.unclean) == (run_record.CLEAN, [])
         world.remember()
@@ -238,7 +238,7 @@ def test_a_put_in_doubt_is_looked_for_once_and_any_other_leak_weekly(tmp_path: P
 
         async def lists(after_s: float) -> int:
             world.now_s += after_s
-            run, count = Stepper(world.script(settings=GRACE), world.network.carrier("sink")), 0
+            run, count = Stepper(world.script(settings=GRACE), world.network.transport("sink")), 0
             while run.report is None:
                 count += describe(run.effect) == "FileList"
                 await run.step()
@@ -263,7 +263,7 @@ def test_a_put_in_doubt_is_looked_for_once_and_any_other_leak_weekly(tmp_path: P
 def test_a_stale_run_at_nodes_that_forgot_its_successor_changes_nothing(tmp_path: Path) -> None:
     async def test(world: ObjectWorld) -> None:
         world.load(3, 12, start=1)
-        stale = Stepper(world.script(settings=ONE_FILE), world.network.carrier("stale"))
+        stale = Stepper(world.script(settings=ONE_FILE), world.network.transport("stale"))
         while describe(stale.effect) != "copy to cold-0-0, last piece":
             await stale.step()
         await world.run(settings=ONE_FILE)

@@ -192,7 +192,7 @@ def test_a_whole_run_keeps_to_its_rates_at_both_ends(tmp_path: Path) -> None:
         view = View(world.shape, now=clock.now, random=Random(3), settings=client_settings())
         settings = replace(SETTINGS, limits=limits)
         script = sink(view, [TableSink(TABLE, POLICY, CUT)], run="paced", now_us=10**10, settings=settings)
-        run = Stepper(script, world.network.carrier("sink"))
+        run = Stepper(script, world.network.transport("sink"))
         cold: list[tuple[float, float]] = []
         pieces: list[tuple[float, float]] = []
         reads: list[tuple[float, float]] = []

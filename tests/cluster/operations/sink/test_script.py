@@ -74,7 +74,7 @@ def test_the_sink_never_pauses_by_itself(tmp_path: Path) -> None:
     async def body(world: SinkWorld) -> None:
         world.load(4, 40)
         rests_s: list[float] = []
-        report = await drive(recorded(world.script(), rests_s), world.network.carrier("sink"))
+        report = await drive(recorded(world.script(), rests_s), world.network.transport("sink"))
         assert (report.errors, report.rows, rests_s) == ([], 160, [])
         world.check()
 
@@ -456,7 +456,7 @@ def test_a_run_of_one_table_leaves_the_files_of_others_alone(tmp_path: Path) -> 
         names = {path.name for path in world.files()}
         other = TableSink(b"other", POLICY, CUT)
         script = sink(view_of(world.shape, 99), [other], run="x", now_us=0, settings=SETTINGS)
-        report = await drive(script, world.network.carrier("sink"))
+        report = await drive(script, world.network.transport("sink"))
         assert (report.errors, report.rows, report.orphans_removed) == ([], 0, 0)
         assert {path.name for path in world.files()} == names
         world.check()

@@ -36,13 +36,13 @@ def test_of_two_runs_at_once_one_is_fenced_and_nothing_is_lost(tmp_path: Path) -
 def test_a_stale_run_cannot_link_a_file_that_was_removed_as_an_orphan(tmp_path: Path) -> None:
     async def body(world: SinkWorld) -> None:
         world.load(3, 10)
-        carrier = world.network.carrier("sink")
+        transport = world.network.transport("sink")
         stale = world.script(settings=replace(SETTINGS, file_bytes=1 << 20))  # one file for all
         effect = next(stale)
         while True:  # up to its first write of links: all its blocks are on disk
             if isinstance(effect, list) and is_link_write(effect[0].message):
                 break
-            effect = stale.send(await answers(carrier, effect))
+            effect = stale.send(await answers(transport, effect))
         garbage = {path.name for path in world.files()}
         assert garbage
         nothing_old = CutOffs(-1_000, 0)
@@ -52,7 +52,7 @@ def test_a_stale_run_cannot_link_a_file_that_was_removed_as_an_orphan(tmp_path: 
         # The paused run goes on: its conditional writes meet the fence.
         while True:
             try:
-                effect = stale.send(await answers(carrier, effect))
+                effect = stale.send(await answers(transport, effect))
             except StopIteration as stop:
                 assert stop.value.fenced_buckets > 0
                 assert stop.value.rows == 0
@@ -82,7 +82,7 @@ def test_young_orphans_are_left_to_the_run_that_may_still_want_them(tmp_path: Pa
     async def body(world: SinkWorld) -> None:
         world.load(3, 10)
         with pytest.raises(Crashed):
-            await drive(crash_after(world.script(), 14), world.network.carrier("sink"))
+            await drive(crash_after(world.script(), 14), world.network.transport("sink"))
         patient = SinkSettings(block_rows=8, orphan_grace_s=3_600)
         report = await world.run(settings=patient)
         assert report.orphans_removed == 0

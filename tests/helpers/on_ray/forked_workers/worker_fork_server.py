@@ -19,7 +19,7 @@ _LIBRARIES = ("pyarrow.json", "pydantic.v1", "ray.job_submission", "ray.util.met
 # Not `timetier.actors`, whose modules keep facts of their process.
 _OF_CLUSTER = (
     *("nodes.cache.service", "nodes.cold.object_service", "nodes.cold.service", "nodes.storage.service"),
-    *("infra.carriers.direct", "api.client.sync_store", "model.config.model", "api.http.gateway.server"),
+    *("infra.transports.direct", "api.client.sync_store", "model.config.model", "api.http.gateway.server"),
     "operations.sink.script",
     *("cache.service", "cold.service", "storage.service", "client.sync_store"),  # in earlier releases
 )

@@ -28,6 +28,6 @@ def test_the_horizon_of_a_removed_retention_rules_out_304(tmp_path: Path) -> Non
         assert gateway.request("GET", PAGE, headers=known).status == 304
         system = system_timeline(bucket_of(timeline_key(b"t", b"ann", store.buckets)))
         horizon = WriteRequest(system, bytes((PUT,)), [horizon_key(b"t")], [encode_horizon(2)])
-        gateway.run(drive(write_one(store.view, horizon, 60), store.carrier))
+        gateway.run(drive(write_one(store.view, horizon, 60), store.transport))
         page = gateway.request("GET", PAGE, headers=known)
         assert (page.status, page.json["version"], len(page.json["items"])) == (200, 2, 1)

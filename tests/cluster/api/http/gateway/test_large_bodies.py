@@ -75,7 +75,7 @@ def parts_and_manifests(gateway: ServedGateway, owner: str) -> int:
 async def replace_and_collect(gateway: ServedGateway, owner: str, value: bytes) -> None:
     store = gateway.tiers.tiers.client
     await store.table("t").put(owner, 1, value)
-    await drive(Collector(store.view, TIMEOUT_S).collect(b"t"), store.carrier)
+    await drive(Collector(store.view, TIMEOUT_S).collect(b"t"), store.transport)
 
 
 def values(items: Any) -> list[bytes | None]:

@@ -99,14 +99,14 @@ def test_a_listing_asks_only_about_its_own_tables(tiers: BlockingTiers, monkeypa
     fill(tiers, "a", "b", "c", "aa", "ab", "ac", "long")
     assert stored(tiers, b"ab", b"b", b"none") == [{b"ab", b"b"}] * 3
     with gateway_of(tiers) as gateway:
-        token, asked, begin = gateway.new_token(tables=("ab", "b", "none")), set(), gateway.store.carrier.begin
+        token, asked, begin = gateway.new_token(tables=("ab", "b", "none")), set(), gateway.store.transport.begin
 
         def noting(node: str, message: Any, *more: Any, **named: Any) -> Any:
             if isinstance(message, AskOwners | AskAges):
                 asked.add(message.table)
             return begin(node, message, *more, **named)
 
-        monkeypatch.setattr(gateway.store.carrier, "begin", noting)
+        monkeypatch.setattr(gateway.store.transport, "begin", noting)
         tables = gateway.request("GET", "/v1/tables", token=token).json["tables"]
     assert [(one["name"], one["items"]) for one in tables] == [("ab", 100), ("b", 100)]
     assert asked == {b"ab", b"b"}

@@ -44,7 +44,7 @@ def rights(name: str = "a", **changes: Any) -> Rights:
 async def opened(cluster: ScriptedCluster) -> AsyncIterator[AsyncStore]:
     async with (
         cluster,
-        AsyncStore(cluster.network.carrier("user"), cluster.topology, FixedSource(), settings=PATIENT) as store,
+        AsyncStore(cluster.network.transport("user"), cluster.topology, FixedSource(), settings=PATIENT) as store,
     ):
         yield store
 

@@ -37,7 +37,7 @@ async def cluster_and_table(folder: Path) -> AsyncIterator[tuple[StorageCluster,
     async with StorageCluster(folder, wall_us=lambda: NOW_US) as cluster:
         await cluster.start_cache_node("cache-0-0")
         async with AsyncStore(
-            cluster.network.carrier("user"), cluster.topology, FixedSource(), settings=PATIENT
+            cluster.network.transport("user"), cluster.topology, FixedSource(), settings=PATIENT
         ) as store:
             yield cluster, store.table("t")
 

@@ -1,4 +1,4 @@
-"""The Ray carrier with a real actor."""
+"""The Ray transport with a real actor."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 import ray
-from timetier.actors.client.ray_carrier import MAX_WAITING_SENDS, RayCarrier
+from timetier.actors.client.ray_transport import MAX_WAITING_SENDS, RayTransport
 from timetier.actors.runtime.local_ray import LocalRay
 from timetier.cluster.errors import InvalidRequest
-from timetier.cluster.infra.carriers.base import CallError, answer_frame
+from timetier.cluster.infra.transports.base import CallError, answer_frame
 from timetier.cluster.model.messages import (
     BlockBytes,
     Failure,
@@ -61,13 +61,13 @@ class Node:
         return Pong()
 
 
-def run(namespace: str, test: Callable[[RayCarrier], Awaitable[None]]) -> None:
+def run(namespace: str, test: Callable[[RayTransport], Awaitable[None]]) -> None:
     async def body() -> None:
-        carrier = RayCarrier(namespace)
+        transport = RayTransport(namespace)
         try:
-            await asyncio.wait_for(test(carrier), 600)
+            await asyncio.wait_for(test(transport), 600)
         finally:
-            await carrier.close()
+            await transport.close()
 
     asyncio.run(body())
 
@@ -80,30 +80,30 @@ def start_node(namespace: str, name: str) -> Any:
 def test_calls_sends_and_failures_travel_over_ray(ray_session: None, namespace: str) -> None:
     actor = start_node(namespace, "the-actor")
 
-    async def test(carrier: RayCarrier) -> None:
-        carrier.update({"storage-0-0": Address("storage-0-0", actor="the-actor")})
-        assert await carrier.call("storage-0-0", Ping(), 30) == Pong()
-        assert await carrier.call("storage-0-0", BlockBytes(b"ab" * 100_000), 30) == BlockBytes(b"ba" * 100_000)
+    async def test(transport: RayTransport) -> None:
+        transport.update({"storage-0-0": Address("storage-0-0", actor="the-actor")})
+        assert await transport.call("storage-0-0", Ping(), 30) == Pong()
+        assert await transport.call("storage-0-0", BlockBytes(b"ab" * 100_000), 30) == BlockBytes(b"ba" * 100_000)
 
-        assert all(carrier.send("storage-0-0", FileRemove([f"{i}"])) for i in range(50))
+        assert all(transport.send("storage-0-0", FileRemove([f"{i}"])) for i in range(50))
         names: list[str] = []
         while len(names) < 50:
-            listed = await carrier.call("storage-0-0", FileList(""), 30)
+            listed = await transport.call("storage-0-0", FileList(""), 30)
             assert isinstance(listed, Files)
             names = listed.names
         assert names == [f"{i}" for i in range(50)]
 
-        refused = await carrier.call("storage-0-0", FileList("refuse"), 30)
+        refused = await transport.call("storage-0-0", FileList("refuse"), 30)
         assert isinstance(refused, Failure)
         with pytest.raises(InvalidRequest, match="refused"):
             raise_failure(refused)
 
         started_s = time.monotonic()
         with pytest.raises(CallError) as failed:
-            await carrier.call("storage-0-0", FileList("never"), 0.3)
+            await transport.call("storage-0-0", FileList("never"), 0.3)
         assert failed.value.sent
         assert time.monotonic() - started_s < 25, "not the time that other calls have"
-        assert await carrier.call("storage-0-0", Ping(), 30) == Pong()
+        assert await transport.call("storage-0-0", Ping(), 30) == Pong()
 
     run(namespace, test)
     ray.kill(actor)
@@ -114,12 +114,12 @@ def test_a_dead_actor_fails_calls_as_perhaps_executed_and_its_successor_is_found
 ) -> None:
     first = start_node(namespace, "cold-0-0")
 
-    async def test(carrier: RayCarrier) -> None:
-        assert await carrier.call("cold-0-0", Ping(), 30) == Pong()
-        waiting = asyncio.create_task(carrier.call("cold-0-0", FileList("never"), 30))
-        await carrier.call("cold-0-0", Ping(), 30)
+    async def test(transport: RayTransport) -> None:
+        assert await transport.call("cold-0-0", Ping(), 30) == Pong()
+        waiting = asyncio.create_task(transport.call("cold-0-0", FileList("never"), 30))
+        await transport.call("cold-0-0", Ping(), 30)
         with pytest.raises(CallError) as failed:
-            await carrier.call("cold-0-0", FileList("die"), 30)
+            await transport.call("cold-0-0", FileList("die"), 30)
         assert failed.value.sent
         with pytest.raises(CallError) as failed:
             await waiting
@@ -128,30 +128,30 @@ def test_a_dead_actor_fails_calls_as_perhaps_executed_and_its_successor_is_found
         ray.kill(first)
         while failed.value.sent:  # until Ray has freed the name, from when on surely nobody sees a call
             with pytest.raises(CallError) as failed:
-                await carrier.call("cold-0-0", Ping(), 30)
+                await transport.call("cold-0-0", Ping(), 30)
         successor = start_node(namespace, "cold-0-0")
-        assert await carrier.call("cold-0-0", Ping(), 30) == Pong()
+        assert await transport.call("cold-0-0", Ping(), 30) == Pong()
         ray.kill(successor)
 
     run(namespace, test)
 
 
 def test_a_missing_actor_is_surely_not_reached_and_sends_to_it_are_bounded(ray_session: None, namespace: str) -> None:
-    async def test(carrier: RayCarrier) -> None:
+    async def test(transport: RayTransport) -> None:
         with pytest.raises(CallError) as failed:
-            await carrier.call("nobody", Ping(), 30)
+            await transport.call("nobody", Ping(), 30)
         assert not failed.value.sent
 
-        taken = [carrier.send("nobody", Ping()) for _ in range(MAX_WAITING_SENDS + 10)]
+        taken = [transport.send("nobody", Ping()) for _ in range(MAX_WAITING_SENDS + 10)]
         assert taken.count(False) == 10
-        while carrier.counters.read()["dropped_frames"] < MAX_WAITING_SENDS + 10:  # run() has a deadline
+        while transport.counters.read()["dropped_frames"] < MAX_WAITING_SENDS + 10:  # run() has a deadline
             with pytest.raises(CallError):
-                await carrier.call("nobody", Ping(), 30)
+                await transport.call("nobody", Ping(), 30)
 
-        await carrier.close()
-        assert not carrier.send("nobody", Ping())
+        await transport.close()
+        assert not transport.send("nobody", Ping())
         with pytest.raises(CallError) as failed:
-            await carrier.call("nobody", Ping(), 30)
+            await transport.call("nobody", Ping(), 30)
         assert not failed.value.sent
 
     run(namespace, test)
@@ -161,30 +161,30 @@ BEHIND_RAY_CLIENT = """
 import asyncio, sys
 import ray
 from timetier.actors.runtime.ray_session import connect_ray
-from timetier.actors.client.ray_carrier import RayCarrier
-from timetier.cluster.infra.carriers.base import CallError
+from timetier.actors.client.ray_transport import RayTransport
+from timetier.cluster.infra.transports.base import CallError
 from timetier.cluster.model.messages import BlockBytes, FileList, FileRemove
 
 async def main():
-    carrier = RayCarrier(sys.argv[2])
-    assert await carrier.call("cache-0-0", BlockBytes(b"ab" * 100_000), 60) == BlockBytes(b"ba" * 100_000)
-    assert all(carrier.send("cache-0-0", FileRemove([str(i)])) for i in range(20))
+    carrier = RayTransport(sys.argv[2])
+    assert await transport.call("cache-0-0", BlockBytes(b"ab" * 100_000), 60) == BlockBytes(b"ba" * 100_000)
+    assert all(transport.send("cache-0-0", FileRemove([str(i)])) for i in range(20))
     names = []
     while len(names) < 20:
-        names = (await carrier.call("cache-0-0", FileList(""), 60)).names
+        names = (await transport.call("cache-0-0", FileList(""), 60)).names
     assert names == [str(i) for i in range(20)], names
     for node, cursor, timeout_s, sent in (("cache-0-0", "never", 0.5, True), ("nobody", "", 30, False)):
         try:
-            await carrier.call(node, FileList(cursor), timeout_s)
+            await transport.call(node, FileList(cursor), timeout_s)
         except CallError as error:
             assert error.sent == sent, error
         else:
             raise AssertionError("an answer came from nowhere")
     try:
-        await carrier.call("cache-0-0", FileList("die"), 30)
+        await transport.call("cache-0-0", FileList("die"), 30)
     except CallError as error:
         assert error.sent, error
-    await carrier.close()
+    await transport.close()
 
 connect_ray(sys.argv[1])
 asyncio.run(asyncio.wait_for(main(), 600))

@@ -13,7 +13,7 @@ from fakes.direct_node import NODE, Node, connect, figure, run, serve
 from servers.tls_files import TLS_PEM
 from support.waiting import TIMEOUT_S
 from timetier.cluster.base.support.open_files import allowed_connections
-from timetier.cluster.infra.carriers.direct import NodeTls
+from timetier.cluster.infra.transports.direct import NodeTls
 from timetier.cluster.model.config.model import Config
 from timetier.cluster.model.messages import BlockBytes, Ping, Pong
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from timetier.cluster.base.support.latencies import Latencies
-from timetier.cluster.infra.carriers.direct import DirectCarrier, DirectServer, host_id
+from timetier.cluster.infra.transports.direct import DirectServer, DirectTransport, host_id
 from timetier.cluster.model.messages import (
     CONFLICT,
     OK,
@@ -33,12 +33,12 @@ def test_an_answer_without_a_cold_block_or_a_majority_counts_as_an_error():
     async def run():
         server = DirectServer(handle, secret, name="cache-0-0", tcp_host="127.0.0.1", latencies=latencies)
         await server.start()
-        carrier = DirectCarrier(secret, host_id=host_id())
-        carrier.update({"cache-0-0": server.address})
+        transport = DirectTransport(secret, host_id=host_id())
+        transport.update({"cache-0-0": server.address})
         for errors in (0, 1, 1, 2, 3):
-            await carrier.call("cache-0-0", ReadItems(1, [b"t"], [b"k"], 1_000), 60.0)
+            await transport.call("cache-0-0", ReadItems(1, [b"t"], [b"k"], 1_000), 60.0)
             assert latencies.read()["reads"]["errors"] == errors
-        await carrier.close()
+        await transport.close()
         await server.stop()
 
     asyncio.run(run())

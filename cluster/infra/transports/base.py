@@ -1,4 +1,4 @@
-"""Interface of the carriers, which send a message to a node by name and return its response."""
+"""Interface of the transports, which send a message to a node by name and return its response."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class CallError(TimeTierError):
     sent: bool = True
 
 
-class Carrier(Protocol):
+class Transport(Protocol):
     """Sends messages to nodes. All methods are called on one event loop."""
 
     async def call(self, node: str, message: Message, timeout_s: float) -> Message:
@@ -57,15 +57,15 @@ class Carrier(Protocol):
         """Close all connections; calls in flight end with CallError."""
 
 
-def is_at_work(carrier: Carrier, node: str) -> bool:
-    """Return whether an unresponsive node is known to be busy. False if the carrier has no `is_at_work`."""
-    check: Callable[[str], bool] | None = getattr(carrier, "is_at_work", None)
+def is_at_work(transport: Transport, node: str) -> bool:
+    """Return whether an unresponsive node is known to be busy. False if the transport has no `is_at_work`."""
+    check: Callable[[str], bool] | None = getattr(transport, "is_at_work", None)
     return check is not None and check(node)
 
 
-def use_secret(carrier: Carrier, secret: str) -> None:
-    """Let a carrier connect with another secret (hex), if it needs one."""
-    use: Callable[[bytes], None] | None = getattr(carrier, "use_secret", None)
+def use_secret(transport: Transport, secret: str) -> None:
+    """Let a transport connect with another secret (hex), if it needs one."""
+    use: Callable[[bytes], None] | None = getattr(transport, "use_secret", None)
     if use is not None:
         use(bytes.fromhex(secret))
 
@@ -76,7 +76,7 @@ def no_fast_path(message: Message, reply: Reply) -> bool:
 
 
 def still_wanted(reply: Reply) -> Callable[[], bool]:
-    """Return a function that checks whether the caller still waits for a response, as far as the carrier knows.
+    """Return a function that checks whether the caller still waits for a response, as far as the transport knows.
 
     It is the `is_wanted` of a `Reply`; without one the response is assumed to be wanted.
     """

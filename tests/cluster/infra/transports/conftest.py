@@ -1,4 +1,4 @@
-"""Both kinds of sockets, and of event loops, for the tests of the direct carrier."""
+"""Both kinds of sockets, and of event loops, for the tests of the direct transport."""
 
 from __future__ import annotations
 

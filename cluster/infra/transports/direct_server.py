@@ -1,4 +1,4 @@
-"""The listening side of the direct carrier."""
+"""The listening side of the direct transport."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ import subprocess
 import sys
 
 from support.waiting import until
-from timetier.cluster.infra.carriers.direct_client import is_at_work, peer_pid
+from timetier.cluster.infra.transports.direct_client import is_at_work, peer_pid
 
 
 def test_a_process_is_at_work_while_one_of_its_threads_is_runnable() -> None:

@@ -8,7 +8,7 @@ import signal
 import threading
 
 import pytest
-from timetier.cluster.infra.carriers import handshake
+from timetier.cluster.infra.transports import handshake
 
 FORKS = 5
 

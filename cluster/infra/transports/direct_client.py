@@ -1,4 +1,4 @@
-"""The connecting side of the direct carrier."""
+"""The connecting side of the direct transport."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class NodeTls(NamedTuple):
     name: str = ""
 
 
-class DirectCarrier:
+class DirectTransport:
     """Sends messages over sockets: one connection to each node, opened on demand and shared by all calls.
 
     After a failed attempt to connect, calls to the node fail at once for 20 ms, doubling up to 0.5 s.
@@ -167,20 +167,20 @@ class DirectCarrier:
         peers = list(self._peers.values())
         self._peers.clear()
         for peer in peers:
-            peer.close("the carrier is closed")
+            peer.close("the transport is closed")
         await asyncio.gather(*(peer.ended() for peer in peers))
 
     def _why_unknown(self, node: str) -> str:
-        return "the carrier is closed" if self._closed else f"no address of {node} is known"
+        return "the transport is closed" if self._closed else f"no address of {node} is known"
 
 
 class Peer:
     """State of one node: its address, and the connection or the current attempt to connect."""
 
-    def __init__(self, carrier: DirectCarrier, name: str, address: Address) -> None:
+    def __init__(self, transport: DirectTransport, name: str, address: Address) -> None:
         self.address = address
         self.connection: ClientConnection | None = None
-        self._carrier = carrier
+        self._transport = transport
         self._name = name
         self._attempt: asyncio.Task[None] | None = None
         self._waiting: deque[bytes] = deque()  # one-way frames for the connection that is being opened
@@ -205,7 +205,7 @@ class Peer:
         """Send a one-way frame, or queue it while the connection is being opened."""
         if self.connection is not None:
             return self.connection.send(frame)
-        if self._attempt_or_none() is None or self._waiting_bytes >= self._carrier.max_queue_bytes:
+        if self._attempt_or_none() is None or self._waiting_bytes >= self._transport.max_queue_bytes:
             return False
         self._waiting.append(frame)
         self._waiting_bytes += HEADER.size + len(frame)
@@ -257,10 +257,10 @@ class Peer:
         return self._attempt
 
     async def _open(self) -> None:
-        counters = self._carrier.counters
+        counters = self._transport.counters
         try:
-            if self._carrier.before_connect is not None:
-                await self._carrier.before_connect()
+            if self._transport.before_connect is not None:
+                await self._transport.before_connect()
             connection = await self._open_one()
             if connection.closing:  # it was lost before this task resumed
                 raise ConnectionError(connection.end_reason or "closed by the peer")
@@ -286,25 +286,25 @@ class Peer:
 
         Containers on one machine share its identity but not its files, so TCP is tried if the socket does not work.
         """
-        carrier, address = self._carrier, self.address
+        transport, address = self._transport, self.address
         loop = asyncio.get_running_loop()
         reasons: list[str] = []
-        if address.unix_path and address.host and address.host == carrier.host_id:
+        if address.unix_path and address.host and address.host == transport.host_id:
             try:
-                async with asyncio.timeout(carrier.connect_timeout_s):
+                async with asyncio.timeout(transport.connect_timeout_s):
                     _, connection = await loop.create_unix_connection(self._new_connection, address.unix_path)
                     return await self._await_handshake(connection)
             except OSError as error:
                 reasons.append(f"its local socket: {error.strerror or str(error) or 'timeout'}")
         if address.tcp_host and address.tcp_port:
             try:
-                async with asyncio.timeout(carrier.connect_timeout_s):
+                async with asyncio.timeout(transport.connect_timeout_s):
                     _, connection = await loop.create_connection(
                         self._new_connection,
                         address.tcp_host,
                         address.tcp_port,
-                        ssl=carrier.tls.context if carrier.tls else None,
-                        server_hostname=(carrier.tls.name or None) if carrier.tls else None,
+                        ssl=transport.tls.context if transport.tls else None,
+                        server_hostname=(transport.tls.name or None) if transport.tls else None,
                     )
                     return await self._await_handshake(connection)
             except OSError as error:
@@ -312,7 +312,7 @@ class Peer:
         raise ConnectionError("; ".join(reasons) or "it has neither a local socket nor a TCP port")
 
     def _new_connection(self) -> ClientConnection:
-        return ClientConnection(self, self._name, self._carrier)
+        return ClientConnection(self, self._name, self._transport)
 
     async def _await_handshake(self, connection: ClientConnection) -> ClientConnection:
         """Wait for the end of the handshake. Raises OSError if it fails."""
@@ -336,16 +336,16 @@ class _InFlight(msgspec.Struct):
 class ClientConnection(FrameConnection):
     """An open connection to one node, with the calls in flight on it."""
 
-    def __init__(self, peer: Peer, name: str, carrier: DirectCarrier) -> None:
-        compresses = carrier.compress and peer.address.host != carrier.host_id
-        nonce = new_nonce(offers_compression=compresses, is_reserved=carrier.is_reserved)
-        handshake = ClientHandshake(carrier.secret, name, nonce)
-        super().__init__(handshake, carrier.counters, carrier.log, carrier.max_frame_bytes)
+    def __init__(self, peer: Peer, name: str, transport: DirectTransport) -> None:
+        compresses = transport.compress and peer.address.host != transport.host_id
+        nonce = new_nonce(offers_compression=compresses, is_reserved=transport.is_reserved)
+        handshake = ClientHandshake(transport.secret, name, nonce)
+        super().__init__(handshake, transport.counters, transport.log, transport.max_frame_bytes)
         self.ready: asyncio.Future[None] = self.loop.create_future()
         self.address = peer.address
         self._peer = peer
         self._name = name
-        self._max_queue_bytes = carrier.max_queue_bytes
+        self._max_queue_bytes = transport.max_queue_bytes
         self._calls: dict[int, _InFlight] = {}
         self._last_id = 0
         self._timer: asyncio.TimerHandle | None = None  # one for all calls, since few of them time out

@@ -1,4 +1,4 @@
-"""The Ray carrier: sends frames as calls of Ray actors.
+"""The Ray transport: sends frames as calls of Ray actors.
 
 It is used by clients that connect through `ray://`, for control, and where ports are closed. It needs a connection to
 Ray in this process, and actors with the method `async call(frame: bytes) -> bytes` (see `answer_frame`).
@@ -16,7 +16,7 @@ from ...cluster.base.node_names import in_tiers
 from ...cluster.base.support.counters import Counters
 from ...cluster.base.support.error_reasons import classes_of_ray
 from ...cluster.errors import ProtocolError
-from ...cluster.infra.carriers.base import CallError, Then, begin_task, decode_answer
+from ...cluster.infra.transports.base import CallError, Then, begin_task, decode_answer
 from ...cluster.model.messages import Message, encode
 from ...cluster.model.placement.address import Address
 from ...cluster.model.placement.topology import Topology
@@ -30,8 +30,8 @@ LOOK_UP_TIMEOUT_S = 10.0
 _TRIED_NODES = 3  # of a tier, until one has an actor
 
 
-class RayCarrier:
-    """Implements `Carrier` with the actors of one Ray namespace.
+class RayTransport:
+    """Implements `Transport` with the actors of one Ray namespace.
 
     The name of a node's actor is in its address (`actor`), or else the node's name. Handles are looked up once, and
     again after the actor fails. Ray does not retry calls: the sender knows which ones can be retried.
@@ -50,7 +50,7 @@ class RayCarrier:
         """Send a request to `node` and return the response. Raises CallError on failure or time-out."""
         frame = encode(message)
         if self._closed:
-            raise CallError("the carrier is closed", sent=False)
+            raise CallError("the transport is closed", sent=False)
         self.counters.add("calls")
         return await self._node(node).call(frame, timeout_s)
 
@@ -123,7 +123,7 @@ class _Node:
             return decode_answer(answer.result())
         except asyncio.CancelledError:
             if self._closed and answer.cancelled():
-                raise CallError("the carrier is closed", sent=True) from None
+                raise CallError("the transport is closed", sent=True) from None
             raise
         except ProtocolError as error:
             raise CallError(f"{self._name}: {error}", sent=True) from None
@@ -162,7 +162,7 @@ class _Node:
         if self._method is None:
             reason = "the look-up of its actor timed out"
             if done:
-                reason = "the carrier is closed" if look_up.cancelled() else look_up.result()
+                reason = "the transport is closed" if look_up.cancelled() else look_up.result()
             raise CallError(f"{self._name} can't be reached: {reason}", sent=False)
 
     def _start_look_up(self) -> asyncio.Task[str]:

@@ -1,4 +1,4 @@
-"""The fast door of the direct carrier: requests that are answered without a task, at once or later."""
+"""The fast door of the direct transport: requests that are answered without a task, at once or later."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from fakes.direct_node import NODE, Node, connect, figure, run, serve
 from support.waiting import wait_for
 from timetier.cluster.errors import Unavailable, VersionConflict
-from timetier.cluster.infra.carriers.base import CallError, Reply
+from timetier.cluster.infra.transports.base import CallError, Reply
 from timetier.cluster.model.messages import BlockBytes, FileList, Files, Message, Ping, Pong, raise_failure
 
 pytestmark = pytest.mark.usefixtures("each_loop")
@@ -42,13 +42,13 @@ class Door:
 def test_answers_at_once_later_by_the_handler_and_as_errors(listen: dict[str, Any]) -> None:
     async def body() -> None:
         door = Door()
-        async with serve(Node(), listen, begin=door.begin) as server, connect(server.address) as carrier:
-            assert await carrier.call(NODE, BlockBytes(b"abc"), 60) == BlockBytes(b"cba")
-            assert await carrier.call(NODE, Ping(), 60) == Pong(), "by the handler"
+        async with serve(Node(), listen, begin=door.begin) as server, connect(server.address) as transport:
+            assert await transport.call(NODE, BlockBytes(b"abc"), 60) == BlockBytes(b"cba")
+            assert await transport.call(NODE, Ping(), 60) == Pong(), "by the handler"
             with pytest.raises(VersionConflict) as conflict:
-                raise_failure(await carrier.call(NODE, BlockBytes(b"wrong"), 5))
+                raise_failure(await transport.call(NODE, BlockBytes(b"wrong"), 5))
             assert conflict.value.version == 7
-            later = [asyncio.create_task(carrier.call(NODE, FileList(gate), 5)) for gate in "ab"]
+            later = [asyncio.create_task(transport.call(NODE, FileList(gate), 5)) for gate in "ab"]
             await wait_for(lambda: len(door.waiting) == 2)
             assert server.at_work == 2
             door.open("b")
@@ -64,15 +64,15 @@ def test_answers_at_once_later_by_the_handler_and_as_errors(listen: dict[str, An
 def test_a_second_answer_to_a_request_goes_nowhere(listen: dict[str, Any]) -> None:
     async def body() -> None:
         door = Door()
-        async with serve(Node(), listen, begin=door.begin) as server, connect(server.address) as carrier:
-            call = asyncio.create_task(carrier.call(NODE, FileList("a"), 5))
+        async with serve(Node(), listen, begin=door.begin) as server, connect(server.address) as transport:
+            call = asyncio.create_task(transport.call(NODE, FileList("a"), 5))
             await wait_for(lambda: "a" in door.waiting)
             reply = door.waiting["a"]
             reply(Pong())
             reply(BlockBytes(b"twice"))
             assert await call == Pong()
-            assert await carrier.call(NODE, BlockBytes(b"xy"), 60) == BlockBytes(b"yx")
-            assert server.at_work == 0 and figure(carrier, "late_replies") == 0
+            assert await transport.call(NODE, BlockBytes(b"xy"), 60) == BlockBytes(b"yx")
+            assert server.at_work == 0 and figure(transport, "late_replies") == 0
 
     run(body())
 
@@ -85,11 +85,11 @@ def test_thousands_of_requests_in_one_piece_are_answered_with_few_allowed_at_a_t
         door = Door()
         async with (
             serve(Node(), listen, begin=door.begin, max_in_flight=2) as server,
-            connect(server.address) as carrier,
+            connect(server.address) as transport,
         ):
-            await carrier.call(NODE, Ping(), 5)
-            held = [asyncio.create_task(carrier.call(NODE, FileList(gate), 10)) for gate in "ab"]
-            calls = [asyncio.create_task(carrier.call(NODE, BlockBytes(b"%d" % n), 10)) for n in range(5_000)]
+            await transport.call(NODE, Ping(), 5)
+            held = [asyncio.create_task(transport.call(NODE, FileList(gate), 10)) for gate in "ab"]
+            calls = [asyncio.create_task(transport.call(NODE, BlockBytes(b"%d" % n), 10)) for n in range(5_000)]
             await wait_for(lambda: len(door.waiting) == 2)
             assert not any(call.done() for call in calls), "they stay unread while two are being answered"
             door.open("a")
@@ -105,16 +105,16 @@ def test_requests_beyond_the_limit_are_refused_whichever_door_they_came_by(liste
         door = Door()
         async with (
             serve(Node(), listen, begin=door.begin, max_handlers=3) as server,
-            connect(server.address) as carrier,
+            connect(server.address) as transport,
         ):
-            held = [asyncio.create_task(carrier.call(NODE, FileList(gate), 10)) for gate in "abc"]
+            held = [asyncio.create_task(transport.call(NODE, FileList(gate), 10)) for gate in "abc"]
             await wait_for(lambda: len(door.waiting) == 3)
             with pytest.raises(Unavailable, match="3 requests"):
-                raise_failure(await carrier.call(NODE, BlockBytes(b"x"), 5))
+                raise_failure(await transport.call(NODE, BlockBytes(b"x"), 5))
             for gate in "abc":
                 door.open(gate)
             await asyncio.gather(*held)
-            assert await carrier.call(NODE, BlockBytes(b"xy"), 60) == BlockBytes(b"yx")
+            assert await transport.call(NODE, BlockBytes(b"xy"), 60) == BlockBytes(b"yx")
 
     run(body())
 
@@ -124,16 +124,16 @@ def test_whoever_can_not_take_an_answer_harms_no_other_call(
 ) -> None:
     async def body() -> None:
         door = Door()
-        async with serve(Node(), listen, begin=door.begin) as server, connect(server.address) as carrier:
-            await carrier.call(NODE, Ping(), 5)
+        async with serve(Node(), listen, begin=door.begin) as server, connect(server.address) as transport:
+            await transport.call(NODE, Ping(), 5)
             taken: list[Message | Exception] = []
 
             def refuse(outcome: Message | Exception) -> None:
                 raise ZeroDivisionError(str(outcome))
 
             with caplog.at_level(logging.CRITICAL + 1, logger="timetier"):
-                carrier.begin(NODE, BlockBytes(b"ab"), 5, refuse)
-                carrier.begin(NODE, BlockBytes(b"cd"), 5, taken.append)
+                transport.begin(NODE, BlockBytes(b"ab"), 5, refuse)
+                transport.begin(NODE, BlockBytes(b"cd"), 5, taken.append)
                 await wait_for(lambda: len(taken) == 1)
             assert taken == [BlockBytes(b"dc")]
             assert figure(server, "connections") == 1
@@ -145,19 +145,19 @@ def test_a_call_that_is_begun_is_told_once_what_came_of_it(listen: dict[str, Any
     async def body() -> None:
         door = Door()
         told: dict[str, list[Message | Exception]] = {name: [] for name in ("stranger", "late", "ended", "closed")}
-        async with serve(Node(), listen, begin=door.begin) as server, connect(server.address) as carrier:
-            carrier.begin("storage-9-9", Ping(), 5, told["stranger"].append)
-            await carrier.call(NODE, Ping(), 5)
-            carrier.begin(NODE, FileList("late"), 0.05, told["late"].append)
+        async with serve(Node(), listen, begin=door.begin) as server, connect(server.address) as transport:
+            transport.begin("storage-9-9", Ping(), 5, told["stranger"].append)
+            await transport.call(NODE, Ping(), 5)
+            transport.begin(NODE, FileList("late"), 0.05, told["late"].append)
             await wait_for(lambda: bool(told["stranger"] and told["late"]))
             door.open("late")
-            await wait_for(lambda: figure(carrier, "late_replies") == 1)
-            carrier.begin(NODE, FileList("ended"), 60, told["ended"].append)
+            await wait_for(lambda: figure(transport, "late_replies") == 1)
+            transport.begin(NODE, FileList("ended"), 60, told["ended"].append)
             await wait_for(lambda: "ended" in door.waiting)
             await server.stop()
             await wait_for(lambda: bool(told["ended"]))
-            await carrier.close()
-            carrier.begin(NODE, Ping(), 5, partial(told["closed"].append))
+            await transport.close()
+            transport.begin(NODE, Ping(), 5, partial(told["closed"].append))
             await wait_for(lambda: bool(told["closed"]))
         sent = {
             name: [error.sent for error in outcomes if isinstance(error, CallError)] for name, outcomes in told.items()

@@ -1,4 +1,4 @@
-"""Create the TLS contexts of the direct carrier's TCP connections from the configuration."""
+"""Create the TLS contexts of the direct transport's TCP connections from the configuration."""
 
 from __future__ import annotations
 

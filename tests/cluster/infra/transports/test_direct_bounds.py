@@ -1,4 +1,4 @@
-"""The direct carrier over real sockets: limits, strangers and nonsense."""
+"""The direct transport over real sockets: limits, strangers and nonsense."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ import pytest
 from fakes.direct_node import NODE, PING, SECRET, Node, connect, figure, greeted, is_closed, raw, run, serve
 from support.waiting import wait_for
 from timetier.cluster.errors import InvalidRequest
-from timetier.cluster.infra.carriers import connection as connection_module
-from timetier.cluster.infra.carriers import direct_server as server_module
-from timetier.cluster.infra.carriers.base import CallError
-from timetier.cluster.infra.carriers.direct import DirectCarrier, host_id
-from timetier.cluster.infra.carriers.framing import HEADER, ONE_WAY, REPLY, REQUEST, FrameError
-from timetier.cluster.infra.carriers.handshake import ClientHandshake, ServerHandshake
+from timetier.cluster.infra.transports import connection as connection_module
+from timetier.cluster.infra.transports import direct_server as server_module
+from timetier.cluster.infra.transports.base import CallError
+from timetier.cluster.infra.transports.direct import DirectTransport, host_id
+from timetier.cluster.infra.transports.framing import HEADER, ONE_WAY, REPLY, REQUEST, FrameError
+from timetier.cluster.infra.transports.handshake import ClientHandshake, ServerHandshake
 from timetier.cluster.model.messages import (
     BlockBytes,
     Failure,
@@ -39,8 +39,8 @@ pytestmark = pytest.mark.usefixtures("each_loop")
 def test_requests_beyond_the_limit_stay_unread_until_others_are_answered(listen: dict[str, Any]) -> None:
     async def body() -> None:
         node = Node()
-        async with serve(node, listen, max_in_flight=8) as server, connect(server.address) as carrier:
-            calls = [asyncio.create_task(carrier.call(NODE, FileList("a"), 30)) for _ in range(100)]
+        async with serve(node, listen, max_in_flight=8) as server, connect(server.address) as transport:
+            calls = [asyncio.create_task(transport.call(NODE, FileList("a"), 30)) for _ in range(100)]
             await wait_for(lambda: node.waiting == 8)
             async with connect(server.address) as other:  # whom it does not concern
                 assert await other.call(NODE, Ping(), 60) == Pong()
@@ -57,26 +57,26 @@ def test_what_waits_for_a_peer_that_does_not_read_is_bounded(listen: dict[str, A
         limit = 300_000
         async with (
             serve(node, listen, max_in_flight=1) as server,
-            connect(server.address, max_queue_bytes=limit) as carrier,
+            connect(server.address, max_queue_bytes=limit) as transport,
         ):
-            stuck = asyncio.create_task(carrier.call(NODE, FileList("a"), 30))
+            stuck = asyncio.create_task(transport.call(NODE, FileList("a"), 30))
             await wait_for(lambda: node.waiting == 1)
             message = FileRemove(["x" * 50_000])
             async with asyncio.timeout(20):
-                while carrier.send(NODE, message):  # noqa: ASYNC110
+                while transport.send(NODE, message):  # noqa: ASYNC110
                     await asyncio.sleep(0)
-            (peer,) = carrier._peers.values()
+            (peer,) = transport._peers.values()
             assert peer.connection is not None
             assert limit <= peer.connection.queued_bytes() <= limit + 51_000
             with pytest.raises(CallError) as full:
-                await carrier.call(NODE, Ping(), 5)
+                await transport.call(NODE, Ping(), 5)
             assert not full.value.sent
-            assert figure(carrier, "dropped_frames") == 1
+            assert figure(transport, "dropped_frames") == 1
             (member,) = server.members
             assert member.parser.held_bytes < 600_000
             node.gates["a"].set()
             await stuck
-            await wait_for(lambda: carrier.send(NODE, Ping()))
+            await wait_for(lambda: transport.send(NODE, Ping()))
 
     run(body())
 
@@ -96,8 +96,8 @@ def test_a_peer_that_leaves_its_replies_unread_is_cut_off(
             await wait_for(lambda: not server.members)
             assert figure(server, "dropped_frames") >= 1
             writer.transport.abort()
-            async with connect(server.address) as carrier:
-                assert await carrier.call(NODE, Ping(), 60) == Pong()
+            async with connect(server.address) as transport:
+                assert await transport.call(NODE, Ping(), 60) == Pong()
 
     run(body())
 
@@ -125,8 +125,8 @@ def test_peers_that_leave_replies_unread_share_one_bound_and_who_reads_is_spared
 def test_beyond_the_handlers_of_a_server_requests_are_refused_with_a_hint(listen: dict[str, Any]) -> None:
     async def body() -> None:
         node = Node()
-        async with serve(node, listen, max_handlers=8) as server, connect(server.address) as carrier:
-            calls = [asyncio.create_task(carrier.call(NODE, FileList("a"), 30)) for _ in range(20)]
+        async with serve(node, listen, max_handlers=8) as server, connect(server.address) as transport:
+            calls = [asyncio.create_task(transport.call(NODE, FileList("a"), 30)) for _ in range(20)]
             await wait_for(lambda: sum(call.done() for call in calls) == 12)
             for call in calls:
                 if call.done():
@@ -144,7 +144,7 @@ def test_beyond_the_handlers_of_a_server_requests_are_refused_with_a_hint(listen
 def test_clients_beyond_the_limit_are_told_so_and_peers_still_get_in(
     listen: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("timetier.cluster.infra.carriers.reserved_places._are_used", False)
+    monkeypatch.setattr("timetier.cluster.infra.transports.reserved_places._are_used", False)
     monkeypatch.setattr(server_module, "RESERVED_PLACES", 1)
 
     async def body() -> None:
@@ -171,9 +171,9 @@ def test_who_does_not_know_the_secret_is_refused_on_either_side(listen: dict[str
     async def body() -> None:
         node = Node()
         async with serve(node, listen) as server:
-            async with connect(server.address, secret=b"another secret of 32 bytes......") as carrier:
+            async with connect(server.address, secret=b"another secret of 32 bytes......") as transport:
                 with pytest.raises(CallError, match="secret") as refused:
-                    await carrier.call(NODE, FileRemove(["x"]), 5)
+                    await transport.call(NODE, FileRemove(["x"]), 5)
                 assert not refused.value.sent
             assert figure(server, "refused_handshakes") == 1
             assert node.names == []
@@ -181,7 +181,7 @@ def test_who_does_not_know_the_secret_is_refused_on_either_side(listen: dict[str
 
     run(body())
     with pytest.raises(InvalidRequest, match="secret"):
-        DirectCarrier(b"short", host_id="")
+        DirectTransport(b"short", host_id="")
 
 
 def test_a_handshake_takes_no_byte_more_than_it_needs() -> None:
@@ -210,11 +210,11 @@ def test_a_server_that_does_not_know_the_secret_gets_no_frame() -> None:
 
         server = await asyncio.start_server(impostor, "127.0.0.1", 0)
         host, port = server.sockets[0].getsockname()
-        async with connect(Address(NODE, tcp_host=host, tcp_port=port)) as carrier:
+        async with connect(Address(NODE, tcp_host=host, tcp_port=port)) as transport:
             with pytest.raises(CallError, match="secret") as refused:
-                await carrier.call(NODE, FileRemove(["x"]), 5)
+                await transport.call(NODE, FileRemove(["x"]), 5)
             assert not refused.value.sent
-            assert figure(carrier, "refused_handshakes") == 1
+            assert figure(transport, "refused_handshakes") == 1
         server.close()
         await server.wait_closed()
         assert received == b""
@@ -227,13 +227,13 @@ def test_a_node_that_took_over_an_address_refuses_calls_for_another(listen: dict
     async def body() -> None:
         node = Node()
         async with serve(node, listen) as server:
-            carrier = DirectCarrier(SECRET, host_id=host_id())
-            carrier.update({"storage-0-1": server.address})
+            transport = DirectTransport(SECRET, host_id=host_id())
+            transport.update({"storage-0-1": server.address})
             with pytest.raises(CallError, match="wrong node") as refused:
-                await carrier.call("storage-0-1", FileRemove(["x"]), 5)
+                await transport.call("storage-0-1", FileRemove(["x"]), 5)
             assert not refused.value.sent
             assert node.names == []
-            await carrier.close()
+            await transport.close()
 
     run(body())
 
@@ -241,19 +241,19 @@ def test_a_node_that_took_over_an_address_refuses_calls_for_another(listen: dict
 def test_strangers_who_say_nothing_are_sent_away_and_do_not_pile_up(
     listen: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("timetier.cluster.infra.carriers.direct_server.MAX_STRANGERS", 2)
+    monkeypatch.setattr("timetier.cluster.infra.transports.direct_server.MAX_STRANGERS", 2)
 
     async def body() -> None:
         async with serve(Node(), listen, handshake_timeout_s=0.2, max_connections=1) as server:
             silent = [await raw(server.address) for _ in range(5)]
             await wait_for(lambda: figure(server, "connections") == 5)
             assert len(server.strangers) == 3
-            async with connect(server.address) as carrier:  # a member gets in beside them
-                assert await carrier.call(NODE, Ping(), 60) == Pong()
+            async with connect(server.address) as transport:  # a member gets in beside them
+                assert await transport.call(NODE, Ping(), 60) == Pong()
                 await asyncio.gather(*(is_closed(reader) for reader, _ in silent))
                 assert not server.strangers
                 assert figure(server, "refused_handshakes") == 5
-                assert await carrier.call(NODE, Ping(), 60) == Pong()  # no deadline acts on a member
+                assert await transport.call(NODE, Ping(), 60) == Pong()  # no deadline acts on a member
             for _, writer in silent:
                 writer.close()
 
@@ -278,16 +278,16 @@ def test_a_bad_frame_closes_its_connection_with_a_logged_reason_and_no_other(
     listen: dict[str, Any], frame: bytes, counter: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def body() -> None:
-        async with serve(Node(), listen) as server, connect(server.address) as carrier:
-            assert await carrier.call(NODE, Ping(), 60) == Pong()
+        async with serve(Node(), listen) as server, connect(server.address) as transport:
+            assert await transport.call(NODE, Ping(), 60) == Pong()
             reader, writer = await greeted(server.address)
             writer.write(frame)
             assert await is_closed(reader)
             writer.close()
             assert figure(server, counter) == 1
             assert sum("connection with" in record.message for record in caplog.records) == 1
-            assert await carrier.call(NODE, Ping(), 60) == Pong()
-            assert figure(carrier, "connections") == 1
+            assert await transport.call(NODE, Ping(), 60) == Pong()
+            assert figure(transport, "connections") == 1
 
     with caplog.at_level(logging.WARNING):
         run(body())
@@ -301,11 +301,11 @@ def test_an_oversized_frame_is_refused_before_its_payload_is_kept(listen: dict[s
             assert await is_closed(reader)
             assert figure(server, "oversized_frames") == 1
             writer.close()
-            async with connect(server.address, max_frame_bytes=10) as carrier:  # the client judges replies, too
+            async with connect(server.address, max_frame_bytes=10) as transport:  # the client judges replies, too
                 with pytest.raises(CallError) as ended:
-                    await carrier.call(NODE, BlockBytes(b"0123456789"), 5)
+                    await transport.call(NODE, BlockBytes(b"0123456789"), 5)
                 assert ended.value.sent
-                assert figure(carrier, "oversized_frames") == 1
+                assert figure(transport, "oversized_frames") == 1
 
     run(body())
 
@@ -343,13 +343,13 @@ def test_a_thousand_random_frames_harm_nobody_and_leave_nothing(
             writer.close()
 
     async def body() -> None:
-        async with serve(Node(), listen) as server, connect(server.address) as carrier:
-            assert await carrier.call(NODE, Ping(), 60) == Pong()
+        async with serve(Node(), listen) as server, connect(server.address) as transport:
+            assert await transport.call(NODE, Ping(), 60) == Pong()
             for round_ in range(25):
                 await asyncio.gather(*(one(server.address, (round_ + i) % 2 == 0) for i in range(10)))
-                assert await carrier.call(NODE, Ping(), 60) == Pong()
+                assert await transport.call(NODE, Ping(), 60) == Pong()
             await wait_for(lambda: len(server.members) == 1 and not server.strangers and not server.tasks)
-            assert figure(carrier, "connections") == 1
+            assert figure(transport, "connections") == 1
             assert figure(server, "open_connections") == 1
             assert figure(server, "connections") == 251
             assert figure(server, "refused_handshakes") > 50

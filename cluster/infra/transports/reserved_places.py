@@ -9,7 +9,7 @@ _are_used = False
 
 
 def use_reserved_places() -> None:
-    """Declare this process one of the cluster's own, for all carriers that it creates from now on."""
+    """Declare this process one of the cluster's own, for all transports that it creates from now on."""
     global _are_used
     _are_used = True
 

@@ -1,6 +1,6 @@
 """Blocking connections: a second connection to a node, which a thread uses without the event loop, one call at a time.
 
-The loop opens one beside the `DirectCarrier`'s shared connection, ends it with that, and takes over a call that is
+The loop opens one beside the `DirectTransport`'s shared connection, ends it with that, and takes over a call that is
 late. So it knows nothing of addresses, pings or time-outs. It belongs to whoever has taken it out of `idle`, and only
 its owner closes it.
 """
@@ -25,7 +25,7 @@ from ...errors import ProtocolError
 from ...model.messages import Message, encode
 from .base import CallError, Then, decode_answer
 from .compression import COMPRESSED, MIN_BYTES, Compressor, DecompressingParser
-from .direct_client import ClientConnection, DirectCarrier
+from .direct_client import ClientConnection, DirectTransport
 from .framing import HEADER, REPLY, REQUEST, FrameError, FrameParser
 from .handshake import ClientHandshake, new_nonce
 
@@ -82,7 +82,7 @@ class BlockingConnection:
         self._readable.register(sock, select.POLLIN)
         sock.setblocking(False)
 
-    async def connect(self, carrier: DirectCarrier) -> None:
+    async def connect(self, transport: DirectTransport) -> None:
         """Go the way of the shared connection. Raises OSError and FrameError."""
         loop, sock, shared = asyncio.get_running_loop(), self.socket, self.shared
         if sock.family == socket.AF_UNIX:
@@ -90,10 +90,10 @@ class BlockingConnection:
         else:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             await loop.sock_connect(sock, shared.transport.get_extra_info("peername"))
-            if carrier.tls is not None:
-                self._tls = _Tls(carrier.tls.context, carrier.tls.name or shared.address.tcp_host)
+            if transport.tls is not None:
+                self._tls = _Tls(transport.tls.context, transport.tls.name or shared.address.tcp_host)
         nonce = new_nonce(offers_compression=shared.handshake.compresses, is_spare=True)
-        handshake, tls, data = ClientHandshake(carrier.secret, self.node, nonce), self._tls, b""
+        handshake, tls, data = ClientHandshake(transport.secret, self.node, nonce), self._tls, b""
         while True:
             answer = handshake.receive(data if tls is None else tls.decrypt(data))
             if handshake.done:
@@ -101,7 +101,7 @@ class BlockingConnection:
             await loop.sock_sendall(sock, answer if tls is None else tls.encrypt(answer))
             if not (data := await loop.sock_recv(sock, _READ_BYTES)):
                 raise ConnectionError("closed during the handshake")
-        self._parser = (DecompressingParser if handshake.compresses else FrameParser)(carrier.max_frame_bytes)
+        self._parser = (DecompressingParser if handshake.compresses else FrameParser)(transport.max_frame_bytes)
         self._compressor = Compressor(Counters()) if handshake.compresses else None
 
     def send(self, payload: bytes) -> bool:
@@ -175,14 +175,14 @@ class BlockingConnection:
 
 
 class BlockingConnections:
-    """The blocking connections of a carrier, at most one to each node. Needs a running event loop.
+    """The blocking connections of a transport, at most one to each node. Needs a running event loop.
 
     Any thread may call `send` and `release`. The other methods, and all state but `idle`, belong to the loop.
     """
 
-    def __init__(self, carrier: DirectCarrier) -> None:
+    def __init__(self, transport: DirectTransport) -> None:
         self.idle: dict[str, BlockingConnection] = {}
-        self._carrier = carrier
+        self._transport = transport
         self._loop = asyncio.get_running_loop()
         self._open: dict[str, BlockingConnection] = {}
         self._missed: Counter[str] = Counter()  # calls of the current period that have found no connection
@@ -225,14 +225,14 @@ class BlockingConnections:
 
     def note_miss(self, node: str) -> None:
         """Record a call that would have used a connection. After a failure none is opened until the next period."""
-        if _NO_SIGNAL and node not in self.idle and (shared := self._carrier.connection_to(node)) is not None:
+        if _NO_SIGNAL and node not in self.idle and (shared := self._transport.connection_to(node)) is not None:
             self._missed[node] += 1
             if self._missed[node] == CALLS_TO_OPEN:
                 self._tasks.spawn("connect", self._connect(node, shared))
             self._timer = self._timer or self._loop.call_later(IDLE_S, self._end_period)
 
     async def close(self) -> None:
-        """Close the connections, after the carrier. One that is in use is closed when its call ends."""
+        """Close the connections, after the transport. One that is in use is closed when its call ends."""
         await self._tasks.stop()
         if self._timer is not None:
             self._timer.cancel()
@@ -246,8 +246,8 @@ class BlockingConnections:
             with ExitStack() as unless_open:
                 sock = socket.socket(shared.transport.get_extra_info("socket").family)
                 unless_open.callback((opened := BlockingConnection(node, shared, sock)).close)
-                async with asyncio.timeout(self._carrier.connect_timeout_s):
-                    await opened.connect(self._carrier)
+                async with asyncio.timeout(self._transport.connect_timeout_s):
+                    await opened.connect(self._transport)
                 unless_open.pop_all()
         except (OSError, FrameError) as error:
             logger.debug("no second connection to %s: %s", node, error)

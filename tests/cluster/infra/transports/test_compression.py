@@ -16,7 +16,7 @@ from fakes.direct_node import NODE, SECRET, Node, connect, figure, greeted, is_c
 from servers.tls_files import TLS_PEM
 from support.waiting import wait_for
 from timetier.cluster.base.support.counters import Counters
-from timetier.cluster.infra.carriers.compression import (
+from timetier.cluster.infra.transports.compression import (
     COMPRESSED,
     MAX_RATIO,
     MAX_SKIPPED,
@@ -25,11 +25,11 @@ from timetier.cluster.infra.carriers.compression import (
     Compressor,
     DecompressingParser,
 )
-from timetier.cluster.infra.carriers.connection import WRITE_BYTES
-from timetier.cluster.infra.carriers.direct import DirectServer
-from timetier.cluster.infra.carriers.framing import HEADER, ONE_WAY, REPLY, REQUEST, FrameError
-from timetier.cluster.infra.carriers.handshake import ClientHandshake, ServerHandshake, new_nonce
-from timetier.cluster.infra.carriers.tls import client_tls, server_tls
+from timetier.cluster.infra.transports.connection import WRITE_BYTES
+from timetier.cluster.infra.transports.direct import DirectServer
+from timetier.cluster.infra.transports.framing import HEADER, ONE_WAY, REPLY, REQUEST, FrameError
+from timetier.cluster.infra.transports.handshake import ClientHandshake, ServerHandshake, new_nonce
+from timetier.cluster.infra.transports.tls import client_tls, server_tls
 from timetier.cluster.model.config.model import NetworkConfig
 from timetier.cluster.model.messages import (
     MAX_FRAME_BYTES,
@@ -190,9 +190,9 @@ def test_large_frames_between_machines_are_compressed(without: str) -> None:
     async def body() -> None:
         async with serve(Node(), TCP, compress=without != "server") as server:
             address = server.address if without == "distance" else elsewhere(server)
-            async with connect(address, compress=without != "client") as carrier:
-                assert await carrier.call(NODE, BlockBytes(data), 30) == BlockBytes(data[::-1])
-                for side in (server, carrier):
+            async with connect(address, compress=without != "client") as transport:
+                assert await transport.call(NODE, BlockBytes(data), 30) == BlockBytes(data[::-1])
+                for side in (server, transport):
                     before, after = figure(side, "uncompressed_bytes"), figure(side, "compressed_bytes")
                     assert before == (0 if without else len(encode(BlockBytes(data))))
                     assert after <= before / 2
@@ -202,8 +202,8 @@ def test_large_frames_between_machines_are_compressed(without: str) -> None:
 
 def test_nothing_is_compressed_within_a_machine(listen: dict[str, Any]) -> None:
     async def body() -> None:
-        async with serve(Node(), listen, compress=True) as server, connect(server.address, compress=True) as carrier:
-            assert await carrier.call(NODE, FileList("large"), 30) == BlockBytes(bytes(500_000))
+        async with serve(Node(), listen, compress=True) as server, connect(server.address, compress=True) as transport:
+            assert await transport.call(NODE, FileList("large"), 30) == BlockBytes(bytes(500_000))
             assert figure(server, "uncompressed_bytes") == 0
 
     run(body())
@@ -227,8 +227,8 @@ def test_a_peer_that_knows_no_compression_gets_plain_frames_and_may_send_no_othe
 
 def test_a_damaged_frame_ends_only_its_connection(caplog: pytest.LogCaptureFixture) -> None:
     async def body() -> None:
-        async with serve(Node(), TCP, compress=True) as server, connect(elsewhere(server), compress=True) as carrier:
-            assert await carrier.call(NODE, Ping(), 30) == Pong()
+        async with serve(Node(), TCP, compress=True) as server, connect(elsewhere(server), compress=True) as transport:
+            assert await transport.call(NODE, Ping(), 30) == Pong()
             reader, writer = await raw(server.address)
             handshake = ClientHandshake(SECRET, NODE, new_nonce(offers_compression=True))
             writer.write(handshake.receive(await reader.readexactly(37)))
@@ -237,8 +237,8 @@ def test_a_damaged_frame_ends_only_its_connection(caplog: pytest.LogCaptureFixtu
             assert await is_closed(reader)
             writer.close()
             assert figure(server, "malformed_frames") == 1
-            assert await carrier.call(NODE, Ping(), 30) == Pong()
-            assert figure(carrier, "connections") == 1
+            assert await transport.call(NODE, Ping(), 30) == Pong()
+            assert figure(transport, "connections") == 1
 
     run(body())
     assert "damaged compressed frame" in caplog.text
@@ -259,13 +259,13 @@ def test_frames_of_all_kinds_arrive_whole_and_in_order(tmp_path: Path, tls: bool
         node = Node()
         async with (
             serve(node, TCP, compress=True, tls=server_tls(network)) as server,
-            connect(elsewhere(server), compress=True, tls=client_tls(network)) as carrier,
+            connect(elsewhere(server), compress=True, tls=client_tls(network)) as transport,
         ):
-            await carrier.call(NODE, Ping(), 60)
+            await transport.call(NODE, Ping(), 60)
             calls = []
             for name, value in zip(names, values, strict=True):
-                assert carrier.send(NODE, FileRemove([name]))
-                calls.append(asyncio.create_task(carrier.call(NODE, BlockBytes(value), 60)))
+                assert transport.send(NODE, FileRemove([name]))
+                calls.append(asyncio.create_task(transport.call(NODE, BlockBytes(value), 60)))
                 await asyncio.sleep(0)
             assert await asyncio.gather(*calls) == [BlockBytes(value[::-1]) for value in values]
             assert node.names == names
@@ -281,29 +281,29 @@ def test_a_huge_frame_is_compressed_over_many_turns_of_the_loop() -> None:
     data = bytes(16 << 20)
 
     async def body() -> None:
-        async with serve(Node(), TCP, compress=True) as server, connect(elsewhere(server), compress=True) as carrier:
-            call = asyncio.create_task(carrier.call(NODE, BlockBytes(data), 60))
+        async with serve(Node(), TCP, compress=True) as server, connect(elsewhere(server), compress=True) as transport:
+            call = asyncio.create_task(transport.call(NODE, BlockBytes(data), 60))
             done = 0.0
             while not call.done():
                 await asyncio.sleep(0)
-                before, done = done, figure(carrier, "uncompressed_bytes") + figure(server, "uncompressed_bytes")
+                before, done = done, figure(transport, "uncompressed_bytes") + figure(server, "uncompressed_bytes")
                 assert done - before <= 2 * (WRITE_BYTES + PIECE_BYTES)
             assert call.result() == BlockBytes(data)
             assert done > 2 * len(data)
-            assert await carrier.call(NODE, Ping(), 60) == Pong(), "the server reads again"
+            assert await transport.call(NODE, Ping(), 60) == Pong(), "the server reads again"
 
     run(body())
 
 
 def test_a_connection_that_closes_sends_what_it_has_not_compressed_yet(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("timetier.cluster.infra.carriers.connection.CLOSE_TIMEOUT_S", 60.0)
+    monkeypatch.setattr("timetier.cluster.infra.transports.connection.CLOSE_TIMEOUT_S", 60.0)
 
     async def body() -> None:
         node, name = Node(), "x" * (3 * WRITE_BYTES)
         async with serve(node, TCP, compress=True) as server:
-            async with connect(elsewhere(server), compress=True) as carrier:
-                await carrier.call(NODE, Ping(), 30)
-                assert carrier.send(NODE, FileRemove([name]))
+            async with connect(elsewhere(server), compress=True) as transport:
+                await transport.call(NODE, Ping(), 30)
+                assert transport.send(NODE, FileRemove([name]))
             await wait_for(lambda: node.names == [name])
 
     run(body())

@@ -1,17 +1,17 @@
-"""A carrier that limits the rate of file transfers, so that repairs leave the peers' network and disks to readers."""
+"""A transport that limits the rate of file transfers, so that repairs leave the peers' network and disks to readers."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
 
-from ...infra.carriers.base import Carrier, Then
-from ...infra.carriers.layer import CarrierLayer
 from ...infra.scripting.rate_limits import TokenBucket
+from ...infra.transports.base import Then, Transport
+from ...infra.transports.layer import TransportLayer
 from ...model.messages import FilePiece, Message
 
 
-class RateLimitedCarrier(CarrierLayer):
+class RateLimitedTransport(TransportLayer):
     """Limits the rate at which pieces of files are received.
 
     `on_piece`: called with the node and the bytes of each piece of a file. `clock`: monotonic seconds.
@@ -19,7 +19,7 @@ class RateLimitedCarrier(CarrierLayer):
 
     def __init__(
         self,
-        inner: Carrier,
+        inner: Transport,
         bucket: TokenBucket,
         clock: Callable[[], float],
         on_piece: Callable[[str, int], None] = lambda node, nbytes: None,
@@ -31,7 +31,7 @@ class RateLimitedCarrier(CarrierLayer):
 
     async def call(self, node: str, message: Message, timeout_s: float) -> Message:
         """Call a node; after a piece of a file, wait until the rate allows the next one."""
-        answer = await self._carrier.call(node, message, timeout_s)
+        answer = await self._transport.call(node, message, timeout_s)
         if isinstance(answer, FilePiece):
             self._bucket.take(len(answer.data), self._clock())
             self._on_piece(node, len(answer.data))
@@ -41,7 +41,7 @@ class RateLimitedCarrier(CarrierLayer):
         return answer
 
     def begin(self, node: str, message: Message, timeout_s: float, then: Then) -> None:
-        self._carrier.begin(node, message, timeout_s, then)
+        self._transport.begin(node, message, timeout_s, then)
 
     async def close(self) -> None:
-        await self._carrier.close()
+        await self._transport.close()

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 from fakes.direct_node import NODE, Node, connect, figure, greeted, run, serve
 from support.waiting import wait_for
-from timetier.cluster.infra.carriers import direct_server
-from timetier.cluster.infra.carriers.base import CallError
-from timetier.cluster.infra.carriers.framing import HEADER, REQUEST
+from timetier.cluster.infra.transports import direct_server
+from timetier.cluster.infra.transports.base import CallError
+from timetier.cluster.infra.transports.framing import HEADER, REQUEST
 from timetier.cluster.model.messages import BlockBytes, FileList, Ping, Pong, encode
 
 pytestmark = pytest.mark.long
@@ -57,11 +57,11 @@ def test_a_peer_that_reads_nothing_for_a_while_gets_its_replies_then(monkeypatch
 def test_calls_to_a_server_that_reads_nothing_for_a_while_are_answered_then() -> None:
     async def body() -> None:
         node = Node()
-        async with serve(node, TCP, max_in_flight=1) as server, connect(server.address) as carrier:
-            stuck = asyncio.create_task(carrier.call(NODE, FileList("a"), 60))
+        async with serve(node, TCP, max_in_flight=1) as server, connect(server.address) as transport:
+            stuck = asyncio.create_task(transport.call(NODE, FileList("a"), 60))
             await wait_for(lambda: node.waiting == 1)
             data = bytes(1_000_000)
-            calls = [asyncio.create_task(carrier.call(NODE, BlockBytes(data), 60)) for _ in range(20)]
+            calls = [asyncio.create_task(transport.call(NODE, BlockBytes(data), 60)) for _ in range(20)]
             await asyncio.sleep(BUSY_S)
             node.gates["a"].set()
             await stuck
@@ -76,22 +76,22 @@ def test_calls_to_a_server_that_reads_nothing_for_a_while_are_answered_then() ->
 def test_a_machine_that_is_gone_without_a_word_is_noticed_by_its_silence(window: str) -> None:
     async def body() -> None:
         node = Node()
-        async with serve(node, TCP, max_in_flight=1) as server, connect(server.address) as carrier:
-            assert await carrier.call(NODE, Ping(), 60) == Pong()
-            call = asyncio.create_task(carrier.call(NODE, FileList("a"), 60))
+        async with serve(node, TCP, max_in_flight=1) as server, connect(server.address) as transport:
+            assert await transport.call(NODE, Ping(), 60) == Pong()
+            call = asyncio.create_task(transport.call(NODE, FileList("a"), 60))
             await wait_for(lambda: node.waiting == 1)
             if window == "closed":
-                calls = [asyncio.create_task(carrier.call(NODE, BlockBytes(bytes(1_000_000)), 60)) for _ in range(20)]
+                calls = [asyncio.create_task(transport.call(NODE, BlockBytes(bytes(1_000_000)), 60)) for _ in range(20)]
                 await asyncio.sleep(BUSY_S)
             (member,) = server.members
             cut_off(member.transport.get_extra_info("socket"))
             if window == "open":
-                calls = [asyncio.create_task(carrier.call(NODE, Ping(), 60))]
+                calls = [asyncio.create_task(transport.call(NODE, Ping(), 60))]
             async with asyncio.timeout(NOTICED_S):
                 errors = await asyncio.gather(call, *calls, return_exceptions=True)
             assert all(isinstance(error, CallError) and "its machine for 3 s" in str(error) for error in errors)
-            assert figure(carrier, "silent_peers") == 1
+            assert figure(transport, "silent_peers") == 1
             node.gates["a"].set()
-            assert await carrier.call(NODE, Ping(), 60) == Pong(), "by a new connection"
+            assert await transport.call(NODE, Ping(), 60) == Pong(), "by a new connection"
 
     run(body())

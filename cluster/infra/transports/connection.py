@@ -25,7 +25,7 @@ MAX_LINE_LENGTH = 400
 SOCKET_BYTES = 1 << 20  # send buffer for a local peer, so that a whole block is written at once
 _ALONE_BYTES = 64 << 10  # larger frames are not copied and joined with others
 _AT_ONCE_BYTES = 256 << 10  # but one copy costs less than waking the peer for the header alone
-WRITE_BYTES = 1 << 20  # given to the transport at a time, since it copies its whole buffer whenever data is added
+WRITE_BYTES = 1 << 20  # given to asyncio's transport at a time, since it copies its whole buffer whenever data is added
 
 
 def host_id() -> str:
@@ -111,7 +111,8 @@ class FrameConnection(asyncio.Protocol):
         self._max_frame_bytes = max_frame_bytes
         self._compressor: Compressor | None = None  # if the handshake has agreed on it
         self._at_once_bytes = _AT_ONCE_BYTES
-        # Parts of frames that were not yet given to the transport. Views are pieces that have yet to be compressed.
+        # Parts of frames that were not yet given to asyncio's transport. Views are pieces that have yet to be
+        # compressed.
         self._corked: deque[bytes | memoryview] = deque()
         self._corked_bytes = 0
         self._silence: SilenceMonitor | None = None  # for a TCP peer
@@ -225,7 +226,7 @@ class FrameConnection(asyncio.Protocol):
         self.transport.write(HEADER.pack(len(payload), call_id, kind) + payload)
 
     def flush(self, *, everything: bool = False) -> None:
-        """Give the transport as much as it has room for; it calls `resume_writing` when it has more."""
+        """Give asyncio's transport as much as it has room for; it calls `resume_writing` when it has more."""
         if self._silence is not None:
             self._silence.sent()
         while self._corked and not self.closing:
@@ -253,7 +254,10 @@ class FrameConnection(asyncio.Protocol):
             self._corked_bytes = 0
 
     def _write_compressed(self, compressor: Compressor, *, as_it_is: bool) -> bool:
-        """Give the transport the next parts, with pieces compressed. Return False if a large plain payload is next."""
+        """Give asyncio's transport the next parts, with pieces compressed.
+
+        Return False if a large plain payload is next.
+        """
         parts: list[bytes] = []
         size = 0
         while self._corked and size < WRITE_BYTES:

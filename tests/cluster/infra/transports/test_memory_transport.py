@@ -7,10 +7,10 @@ from collections.abc import Awaitable
 
 import pytest
 from fakes import direct_node as direct_model
-from fakes.memory_network import MemoryCarrier, MemoryNetwork
+from fakes.memory_network import MemoryNetwork, MemoryTransport
 from support import virtual_time
 from timetier.cluster.errors import VersionConflict
-from timetier.cluster.infra.carriers.base import CallError
+from timetier.cluster.infra.transports.base import CallError
 from timetier.cluster.model.messages import BlockBytes, FileList, FileRemove, Files, Message, Ping, Pong, raise_failure
 
 
@@ -31,11 +31,11 @@ class Node(direct_model.Node):
         return Files(self.names, b"", b"", False) if isinstance(answer, Files) else answer
 
 
-def network() -> tuple[MemoryNetwork, Node, MemoryCarrier]:
-    """A network with the nodes `a` and `b`, and the carrier of `a`."""
+def network() -> tuple[MemoryNetwork, Node, MemoryTransport]:
+    """A network with the nodes `a` and `b`, and the transport of `a`."""
     net, node = MemoryNetwork(), Node()
     net.register("b", node.handle)
-    return net, node, net.carrier("a")
+    return net, node, net.transport("a")
 
 
 def run(body: Awaitable[None]) -> None:
@@ -46,9 +46,9 @@ def run(body: Awaitable[None]) -> None:
     virtual_time.run(bounded())
 
 
-async def waiting_call(node: Node, carrier: MemoryCarrier) -> asyncio.Task[Message]:
+async def waiting_call(node: Node, transport: MemoryTransport) -> asyncio.Task[Message]:
     """A call whose handler waits at the gate."""
-    call = asyncio.create_task(carrier.call("b", FileList("wait"), 10))
+    call = asyncio.create_task(transport.call("b", FileList("wait"), 10))
     async with asyncio.timeout(5):
         while not node.waiting:  # noqa: ASYNC110
             await asyncio.sleep(0)
@@ -57,18 +57,18 @@ async def waiting_call(node: Node, carrier: MemoryCarrier) -> asyncio.Task[Messa
 
 def test_calls_sends_and_failures_arrive_as_copies_and_in_order() -> None:
     async def body() -> None:
-        _, node, carrier = network()
+        _, node, transport = network()
         for i in range(100):
-            assert carrier.send("b", FileRemove([str(i)]))
-        assert await carrier.call("b", Ping(), 5) == Pong()
+            assert transport.send("b", FileRemove([str(i)]))
+        assert await transport.call("b", Ping(), 5) == Pong()
         assert node.names == [str(i) for i in range(100)]
-        assert await carrier.call("b", FileRemove(["x"]), 5) == Pong()
+        assert await transport.call("b", FileRemove(["x"]), 5) == Pong()
         with pytest.raises(VersionConflict) as conflict:
-            raise_failure(await carrier.call("b", FileList("conflict"), 5))
+            raise_failure(await transport.call("b", FileList("conflict"), 5))
         assert conflict.value.version == 7
 
         node.gate.set()
-        found = await carrier.call("b", FileList("wait"), 5)
+        found = await transport.call("b", FileList("wait"), 5)
         assert isinstance(found, Files)
         assert found.names == node.names
         assert found.names is not node.names  # it went through a frame
@@ -78,9 +78,9 @@ def test_calls_sends_and_failures_arrive_as_copies_and_in_order() -> None:
 
 def test_a_frame_that_no_peer_could_decode_is_refused_as_on_a_socket() -> None:
     async def body() -> None:
-        _, _, carrier = network()
+        _, _, transport = network()
         with pytest.raises(CallError) as ended:
-            await carrier.call("b", BlockBytes("not bytes"), 5)  # type: ignore[arg-type]
+            await transport.call("b", BlockBytes("not bytes"), 5)  # type: ignore[arg-type]
         assert ended.value.sent
 
     run(body())
@@ -88,32 +88,32 @@ def test_a_frame_that_no_peer_could_decode_is_refused_as_on_a_socket() -> None:
 
 def test_a_cut_fails_calls_in_flight_and_refuses_others_until_it_heals() -> None:
     async def body() -> None:
-        net, node, carrier = network()
-        call = await waiting_call(node, carrier)
+        net, node, transport = network()
+        call = await waiting_call(node, transport)
         net.cut("b", "a")
         with pytest.raises(CallError) as lost:
             await call
         assert lost.value.sent
         with pytest.raises(CallError) as refused:
-            await carrier.call("b", Ping(), 5)
+            await transport.call("b", Ping(), 5)
         assert not refused.value.sent
-        assert not carrier.send("b", Ping())
-        assert await net.carrier("c").call("b", Ping(), 5) == Pong()
+        assert not transport.send("b", Ping())
+        assert await net.transport("c").call("b", Ping(), 5) == Pong()
         net.heal()
-        assert await carrier.call("b", Ping(), 5) == Pong()
+        assert await transport.call("b", Ping(), 5) == Pong()
 
     run(body())
 
 
 def test_held_messages_are_delivered_in_order_when_it_heals_and_callers_see_their_deadline() -> None:
     async def body() -> None:
-        net, node, carrier = network()
-        call = await waiting_call(node, carrier)
+        net, node, transport = network()
+        call = await waiting_call(node, transport)
         net.hold("a", "b")
         for i in range(10):
-            assert carrier.send("b", FileRemove([str(i)]))
+            assert transport.send("b", FileRemove([str(i)]))
         with pytest.raises(CallError) as late:
-            await carrier.call("b", FileRemove(["late"]), 0.02)
+            await transport.call("b", FileRemove(["late"]), 0.02)
         assert late.value.sent
         node.gate.set()  # the answer is held, too
         done, _ = await asyncio.wait({call}, timeout=0.02)
@@ -121,7 +121,7 @@ def test_held_messages_are_delivered_in_order_when_it_heals_and_callers_see_thei
         assert node.names == []
         net.heal()
         assert isinstance(await call, Files)
-        assert await carrier.call("b", Ping(), 5) == Pong()
+        assert await transport.call("b", Ping(), 5) == Pong()
         assert node.names == [*map(str, range(10)), "late"]
 
     run(body())
@@ -129,39 +129,39 @@ def test_held_messages_are_delivered_in_order_when_it_heals_and_callers_see_thei
 
 def test_a_killed_node_stops_in_mid_air_and_is_back_when_registered() -> None:
     async def body() -> None:
-        net, node, carrier = network()
-        call = await waiting_call(node, carrier)
+        net, node, transport = network()
+        call = await waiting_call(node, transport)
         net.kill("b")
         with pytest.raises(CallError) as lost:
             await call
         assert lost.value.sent
         with pytest.raises(CallError) as refused:
-            await carrier.call("b", Ping(), 5)
+            await transport.call("b", Ping(), 5)
         assert not refused.value.sent
         await asyncio.sleep(0)
         assert node.cancelled == 1
 
         successor = Node()
         net.register("b", successor.handle)
-        assert carrier.send("b", FileRemove(["x"]))
-        assert await carrier.call("b", Ping(), 5) == Pong()
+        assert transport.send("b", FileRemove(["x"]))
+        assert await transport.call("b", Ping(), 5) == Pong()
         assert (node.names, successor.names) == ([], ["x"])
 
     run(body())
 
 
-def test_a_closed_carrier_ends_its_calls_and_makes_no_more() -> None:
+def test_a_closed_transport_ends_its_calls_and_makes_no_more() -> None:
     async def body() -> None:
-        net, node, carrier = network()
-        call = await waiting_call(node, carrier)
-        await carrier.close()
+        net, node, transport = network()
+        call = await waiting_call(node, transport)
+        await transport.close()
         with pytest.raises(CallError) as closed:
             await call
         assert closed.value.sent
         with pytest.raises(CallError) as refused:
-            await carrier.call("b", Ping(), 5)
+            await transport.call("b", Ping(), 5)
         assert not refused.value.sent
-        assert not carrier.send("b", Ping())
-        assert await net.carrier("c").call("b", Ping(), 5) == Pong()
+        assert not transport.send("b", Ping())
+        assert await net.transport("c").call("b", Ping(), 5) == Pong()
 
     run(body())

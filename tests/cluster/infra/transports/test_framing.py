@@ -6,7 +6,7 @@ import itertools
 import random
 
 import pytest
-from timetier.cluster.infra.carriers.framing import HEADER, REPLY, FrameError, FrameParser
+from timetier.cluster.infra.transports.framing import HEADER, REPLY, FrameError, FrameParser
 
 
 @pytest.mark.parametrize("seed", range(20))
