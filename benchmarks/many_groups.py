@@ -132,8 +132,8 @@ def _changes(topology: Topology) -> Report:
             while True:
                 calls: Any = script.send(replies)
                 asked += len(calls)
-                lives = [1 << TOKEN_BITS | random.getrandbits(TOKEN_BITS) for _ in calls]
-                positions = [(1, life, random.randrange(1_000_000)) for life in lives]
+                boot_ids = [1 << TOKEN_BITS | random.getrandbits(TOKEN_BITS) for _ in calls]
+                positions = [(1, boot_id, random.randrange(1_000_000)) for boot_id in boot_ids]
                 replies = [TableChanges(at, False, True, [], listed, 0, []) for at in positions]
         except StopIteration as end:
             return end.value.cursor, asked

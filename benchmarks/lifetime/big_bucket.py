@@ -88,8 +88,8 @@ class BigBucket:
         meta = TimelineMeta(chosen=entry, floor=entry - 1, log_low=entry, log_split=entry + 1, checked=entry).encode()
         for number, (name, content) in enumerate(zip(self.names, self.values, strict=True)):
             key = timeline_key(TABLE, name, BUCKETS)
-            life = (priority(key, len(nodes))[0], 1, 1)
-            record = Record((0, life), life, at, [number.to_bytes(16, "big")], bytes((PUT,)), [item_key(at)])
+            boot_id = (priority(key, len(nodes))[0], 1, 1)
+            record = Record((0, boot_id), boot_id, at, [number.to_bytes(16, "big")], bytes((PUT,)), [item_key(at)])
             engine.put(row_key(key, item_key(at), entry), encode_row(at, PUT, content))
             engine.put(log_key(key, entry), encode_record(record))
             engine.put(meta_key(key), meta)

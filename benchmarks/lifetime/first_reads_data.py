@@ -99,8 +99,8 @@ async def load(folder: Path, copies: int, thin: int) -> None:
             written = commit[-1].timestamp + zlib.crc32(commit[0].id or commit[0].value) % 256 * 997
             for at, item_id, value in commit:
                 engine.put(rows.row_key(key, item_key(at, item_id), version), rows.encode_row(written, PUT, value))
-        life = priority(key, 3)[0], 1, 1
-        meta = rows.TimelineMeta(version, version, version + 1, checked=version, origin=life, written=written)
+        boot_id = priority(key, 3)[0], 1, 1
+        meta = rows.TimelineMeta(version, version, version + 1, checked=version, origin=boot_id, written=written)
         engine.put(rows.meta_key(key), meta.encode())
         engine.commit()
     engine.close()

@@ -191,14 +191,14 @@ def fill_replicas(folder: Path, model: Model, times_of: Mapping[bytes, list[int]
     engine.put(SWEPT_KEY, b"")
     for owner, times in times_of.items():
         key, sunk = model.key(owner), bisect_left(times, cut)
-        life, floor = (priority(key, model.replicas)[0], 1, 1), max(sunk, len(times) - _LOG_ENTRIES)
+        boot_id, floor = (priority(key, model.replicas)[0], 1, 1), max(sunk, len(times) - _LOG_ENTRIES)
         for entry, at in enumerate(times[sunk:], sunk + 1):
             engine.put(rows.row_key(key, item_key(at), entry), rows.encode_row(at, PUT, value(at)))
             if entry > floor:
                 request_ids = [bytes(8) + choose.randbytes(8)]
-                record = rows.Record((0, life), life, at, request_ids, bytes((PUT,)), [item_key(at)])
+                record = rows.Record((0, boot_id), boot_id, at, request_ids, bytes((PUT,)), [item_key(at)])
                 engine.put(rows.log_key(key, entry), rows.encode_record(record))
-        meta = rows.TimelineMeta(len(times), floor, floor + 1, checked=len(times), origin=life, ballot=(0, life))
+        meta = rows.TimelineMeta(len(times), floor, floor + 1, checked=len(times), origin=boot_id, ballot=(0, boot_id))
         meta.stamp, meta.written = 0, times[floor - 1] if floor else 0
         engine.put(rows.meta_key(key), meta.encode())
         engine.commit()

@@ -154,12 +154,14 @@ def _fill(folder: Path, items: _Items) -> None:
     engine.put(SWEPT_KEY, b"")
     for owner in sorted(items, key=_key):
         key = _key(owner)
-        life = priority(key, 3)[0], 1, 1
+        boot_id = priority(key, 3)[0], 1, 1
         for entry, (at, value) in enumerate(items[owner], 1):
-            record = rows.Record((0, life), life, at, [bytes(8) + choose.randbytes(8)], bytes((PUT,)), [item_key(at)])
+            record = rows.Record(
+                (0, boot_id), boot_id, at, [bytes(8) + choose.randbytes(8)], bytes((PUT,)), [item_key(at)]
+            )
             engine.put(rows.row_key(key, record.keys[0], entry), rows.encode_row(at, PUT, value))
             engine.put(rows.log_key(key, entry), rows.encode_record(record))
-        meta = rows.TimelineMeta(chosen=_PER_OWNER, checked=_PER_OWNER, origin=life, ballot=(0, life), stamp=0)
+        meta = rows.TimelineMeta(chosen=_PER_OWNER, checked=_PER_OWNER, origin=boot_id, ballot=(0, boot_id), stamp=0)
         engine.put(rows.meta_key(key), meta.encode())
         engine.commit()
     engine._db.compact_range(None, None)

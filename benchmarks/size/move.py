@@ -65,7 +65,7 @@ async def _measure(folder: Path, data: History, stack: contextlib.AsyncExitStack
             receiver.update(later)
 
     async def is_tidy() -> bool:
-        replicas = [service._life.replica for service in services]
+        replicas = [service._life_cycle.replica for service in services]
         return all(
             replica.core.trim_queue.is_empty and not (replica.maintenance.pending or replica.handover.has_moved_rows)
             for replica in replicas

@@ -4,5 +4,5 @@
 `messages/` what nodes and clients say, and `config/` the settings. `gates.py` holds new formats back in an upgrade.
 
 A replica that has lost its data returns as a new *incarnation*, and readers must not count the votes of the old one
-(`incarnations.py`). `lives.py` names each start of a replica.
+(`incarnations.py`). `boot_ids.py` names each start of a replica.
 """

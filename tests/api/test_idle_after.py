@@ -78,8 +78,8 @@ def test_the_time_of_the_last_write_outlasts_rows_log_and_restarts() -> None:
             api.wait(2.0)
         for node in api.cluster.nodes.values():
             for kind in (b"L", b"R") if isinstance(node, StorageService) else ():
-                assert node._life.engine is not None
-                names = [name for name, _ in node._life.engine.scan(kind, kind + b"\xff")]
+                assert node._life_cycle.engine is not None
+                names = [name for name, _ in node._life_cycle.engine.scan(kind, kind + b"\xff")]
                 assert not [name for name in names if name[6:].startswith(TABLE.encode())]
         api.restart()
 

@@ -70,7 +70,7 @@ def put_message(timeline: bytes, request_id: bytes, value: bytes) -> Write:
 @contextlib.contextmanager
 def hung_disk(cluster: StorageCluster, number: int) -> Iterator[Callable[[], None]]:
     """Flushes of one node's log wait until the function that this gives is called."""
-    engine = cluster.services[number]._life.engine
+    engine = cluster.services[number]._life_cycle.engine
     assert engine is not None
     gate, sync = threading.Event(), engine.sync
 
@@ -180,7 +180,7 @@ def new_core(**settings: int) -> Core:
     return Core(
         replica=0,
         replicas=3,
-        life=(0, 1, 1),
+        boot_id=(0, 1, 1),
         buckets=GROUP_BUCKETS,
         engine=MemoryEngine(),
         settings=ReplicaSettings(**settings),
@@ -191,8 +191,10 @@ def new_core(**settings: int) -> Core:
 
 
 def accept_of(timeline: bytes, size: int) -> Accept:
-    life = (1, 1, 1)
-    return Accept(timeline, 5, (1, life), (0, life), Value(life, 1, [], bytes((PUT,)), [item_key(1)], [bytes(size)]))
+    boot_id = (1, 1, 1)
+    return Accept(
+        timeline, 5, (1, boot_id), (0, boot_id), Value(boot_id, 1, [], bytes((PUT,)), [item_key(1)], [bytes(size)])
+    )
 
 
 def test_early_messages_of_many_timelines_that_are_behind_are_kept_up_to_a_bound_and_the_latest_stay() -> None:

@@ -58,18 +58,18 @@ def test_a_replica_whose_flush_hangs_says_so_takes_nothing_more_and_catches_up(
     async def steps(tiers: ThreeTiers) -> None:
         node: Any = tiers.storage.services[1]
         node._node.flusher._limit_s = 0.0  # all nodes share this loop
-        with hanging(node._life.engine, "sync"):
+        with hanging(node._life_cycle.engine, "sync"):
             await tiers.table.put_many([(owner, 1, b"first") for owner in OWNERS])
             await wait_for(lambda: node.status()["state"] == "stalled", "the replica to report its disk")
             assert f"the disk of {tmp_path / node.name} hangs" in node.status()["reason"]
             with pytest.raises(Unavailable, match="hangs"):
                 await node.handle(Settle([], b"", 1_000))
-            waiting = len(node._life.replica.core.outbox.messages)
+            waiting = len(node._life_cycle.replica.core.outbox.messages)
             for timestamp in range(2, 12):
                 await tiers.table.put_many([(owner, timestamp, b"later") for owner in OWNERS])
                 for owner in OWNERS[:6]:
                     assert (await tiers.table.timeline(owner)).items[0].timestamp == timestamp
-            assert len(node._life.replica.core.outbox.messages) <= waiting + 20, "its responses pile up"
+            assert len(node._life_cycle.replica.core.outbox.messages) <= waiting + 20, "its responses pile up"
         await tiers.agree()
         assert node.status()["state"] == "voting"
 
@@ -97,8 +97,8 @@ def test_a_write_outlasts_a_replica_that_hangs_while_the_whole_log_passes(tmp_pa
     async def steps(tiers: ThreeTiers) -> None:
         network, topology = tiers.storage.network, tiers.storage.topology
         for node in tiers.storage.services.values():
-            assert node._life.replica is not None
-            core = node._life.replica.core
+            assert node._life_cycle.replica is not None
+            core = node._life_cycle.replica.core
             core.settings = dataclasses.replace(core.settings, log_keep_entries=4, request_id_entries=4)
         store = AsyncStore(network.transport("newcomer"), topology, FixedSource(), settings=PATIENT)
         first, *_ = store.view.routing.storage_order(timeline_key(b"t", b"alice", topology.buckets))

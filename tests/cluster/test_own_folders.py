@@ -59,7 +59,7 @@ def test_without_anchors_the_check_is_left(tmp_path: Path, monkeypatch: pytest.M
         engine_in(identity.folder / "engine", b"a").close()
         swap(identity.folder, shutil.copytree(identity.folder, tmp_path / "copy"))
         with pytest.raises(FolderLost):
-            identity.begin_life()
+            identity.begin_boot()
 
 
 def test_rocksdb_flushes_compacts_and_closes_in_its_own_folder(tmp_path: Path) -> None:
@@ -120,7 +120,7 @@ def test_an_identity_stays_locked_without_its_lock_file_and_overwrites_no_other(
             open_identity(identity.folder, "c", "storage-0-0", may_format=False)
         shutil.copytree(tmp_path / "other", identity.folder, dirs_exist_ok=True)
         with pytest.raises(FolderLost):
-            identity.begin_life()
+            identity.begin_boot()
     assert contents(identity.folder) == contents(tmp_path / "other")
 
 

@@ -102,7 +102,7 @@ def test_the_router_takes_a_new_key_only_after_the_finish_and_then_refuses_the_e
 
 
 def test_a_folder_keeps_its_format_until_the_finish(tmp_path, monkeypatch):
-    def format_after_a_life(cluster_version):
+    def format_after_a_boot(cluster_version):
         opened = open_identity(tmp_path, "cluster", "storage-0-0", may_format=True)
         opened.raise_format(cluster_version)
         opened.close()
@@ -110,7 +110,7 @@ def test_a_folder_keeps_its_format_until_the_finish(tmp_path, monkeypatch):
 
     own = identity.FORMATS.newest
     monkeypatch.setattr(identity, "FORMATS", GatedFormat({**identity.FORMATS.numbers, NEXT: own + 1}))
-    assert [format_after_a_life(version) for version in (OWN, OWN, NEXT, OWN)] == [own, own, own + 1, own + 1]
+    assert [format_after_a_boot(version) for version in (OWN, OWN, NEXT, OWN)] == [own, own, own + 1, own + 1]
     monkeypatch.undo()
     with pytest.raises(Refused, match="use a newer TimeTier"):
-        format_after_a_life(OWN)
+        format_after_a_boot(OWN)

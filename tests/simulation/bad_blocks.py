@@ -35,7 +35,7 @@ class BadBlockFaults:
         """Make some rows of a replica unreadable. Unless it `may_overlap`, each timeline keeps two good copies."""
         world, folder = self._world, self._world.nodes[name].disk.engine
         names = sorted(folder.synced)
-        if not names or world.nodes[name].life is None:
+        if not names or world.nodes[name].boot is None:
             return
         kind = random.choice([*sorted({one[:1] for one in names}), *(b"L", b"M", b"R")])
         first = random.choice([at for at, one in enumerate(names) if one[:1] == kind] or [0])
@@ -90,8 +90,8 @@ class BadBlockFaults:
         """Read the bad blocks of a replica, until they are gone."""
         world, node = self._world, self._world.nodes[name]
         if node.disk.engine.bad_blocks and node.disk.engine in node.disk.engines.values():
-            if node.life is not None and world.replica(name) is not None:
-                world.loop.spawn(node.life, _read_bad_block(world, name))
+            if node.boot is not None and world.replica(name) is not None:
+                world.loop.spawn(node.boot, _read_bad_block(world, name))
             world.later(SCRUB_S, lambda: self._scrub(name))
 
     def has_lost(self) -> bool:
@@ -127,7 +127,7 @@ class BadBlockFaults:
 
 async def _read_bad_block(world: World, name: str) -> None:
     if (found := world.replica(name)) is not None and (blocks := world.nodes[name].disk.engine.bad_blocks):
-        world.nodes[name].service._life.end_after_error(found[1].error_at(blocks[0]))
+        world.nodes[name].service._life_cycle.end_after_error(found[1].error_at(blocks[0]))
 
 
 def _timelines_in(block: KeyRange) -> list[KeyRange]:

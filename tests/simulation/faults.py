@@ -103,7 +103,7 @@ class Faults:
             node.disk.crash_after = node.disk.crash_behind = node.disk.crash_staging = None
             node.disk.full = node.disk.failing = False
             node.slow = 1.0
-            if node.life is None:
+            if node.boot is None:
                 world.start(node.name)
 
     def _happen(self, fault: Fault) -> None:
@@ -159,16 +159,16 @@ class Faults:
             self._world.crash(name, "power cut")
 
     def _pause(self, fault: Fault) -> None:
-        life = self._world.nodes[fault.node].life
-        if life is not None:
-            self._world.loop.pause(life)
-            self._until(f"pause of {fault.node}", fault.lasts_s, lambda: self._world.loop.resume(life))
+        boot = self._world.nodes[fault.node].boot
+        if boot is not None:
+            self._world.loop.pause(boot)
+            self._until(f"pause of {fault.node}", fault.lasts_s, lambda: self._world.loop.resume(boot))
 
     def _slow_node(self, fault: Fault) -> None:
-        life = self._world.nodes[fault.node].life
-        if life is not None:
-            self._world.loop.slow_down(life, fault.amount)
-            self._until(f"slowness of {fault.node}", fault.lasts_s, lambda: self._world.loop.slow_down(life, 0.0))
+        boot = self._world.nodes[fault.node].boot
+        if boot is not None:
+            self._world.loop.slow_down(boot, fault.amount)
+            self._until(f"slowness of {fault.node}", fault.lasts_s, lambda: self._world.loop.slow_down(boot, 0.0))
 
     def _kill_client(self, fault: Fault) -> None:
         self._workload.kill_client(fault.node)
@@ -321,8 +321,8 @@ class Faults:
         """Make one node far slower than its peers."""
         world = self._world
         node, began = world.nodes[fault.node], world.loop.now
-        life, others = node.life, [name for name in (*world.nodes, *self._workload.names()) if name != fault.node]
-        assert life is not None and node.service is not None, "these plans have no other faults"
+        boot, others = node.boot, [name for name in (*world.nodes, *self._workload.names()) if name != fault.node]
+        assert boot is not None and node.service is not None, "these plans have no other faults"
         lags_s = {
             "lagging disk": lambda: 0.3,
             "hung disk": lambda: began + fault.lasts_s - world.loop.now,
@@ -331,7 +331,7 @@ class Faults:
 
         def set_lag(lag_s: Callable[[], float], turn_s: float, link_s: float) -> None:
             node.lag_s = lag_s
-            world.loop.slow_down(life, turn_s)
+            world.loop.slow_down(boot, turn_s)
             for other in others:
                 world.network.slow_down(fault.node, other, link_s)
 
@@ -383,9 +383,9 @@ class Faults:
         self._lose(fault.node, wipe)
 
     def _old_folder(self, fault: Fault) -> None:
-        """Copy a folder, let the node live another life on it, and restore the copy.
+        """Copy a folder, let the node live another boot on it, and restore the copy.
 
-        Only that other life, recorded by the peers, reveals the old folder (see docs/reference/guarantees.md).
+        Only that other boot, recorded by the peers, reveals the old folder (see docs/reference/guarantees.md).
         """
         saved = self._world.nodes[fault.node].disk.copy_folder()
 
@@ -395,7 +395,7 @@ class Faults:
 
         def put_back() -> None:
             now = self._world.nodes[fault.node].disk.identity
-            if now and saved[1] and now["boot"] > saved[1]["boot"] and self._world.life_is_noted(fault.node):
+            if now and saved[1] and now["boot"] > saved[1]["boot"] and self._world.boot_is_noted(fault.node):
                 self._lose(fault.node, put)
 
         self._world.later(fault.lasts_s / 2, lambda: self._restart(fault.node))
@@ -516,8 +516,8 @@ class Faults:
         found = world.nodes[node]
         if name in found.cold.failing:
             return  # it has failed again; the end of that fault continues here
-        disk = None if found.service is None or found.life is None else found.service.disk_manager.disk(ordinal)
-        if disk is not None and found.life is not None:
+        disk = None if found.service is None or found.boot is None else found.service.disk_manager.disk(ordinal)
+        if disk is not None and found.boot is not None:
             empty = not any(path.parent.name == name for path in found.cold.names)
             serves = disk.state == DISK_SERVES  # with an empty one: it has not been accessed since
             if serves and not empty:
@@ -526,7 +526,7 @@ class Faults:
                 message = DiskReplace(ordinal, serves) if empty else DiskRetry(ordinal)
                 if serves:
                     world.erased_disks.add((node, ordinal))
-                world.loop.spawn(found.life, _order(found.service, message))
+                world.loop.spawn(found.boot, _order(found.service, message))
         world.later(OPERATOR_S, lambda: self._operate(node, ordinal, name))
 
 

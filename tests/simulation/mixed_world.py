@@ -42,7 +42,7 @@ class MixedWorld(World):
         return topology
 
     def install(self, name: str, *, is_earlier: bool) -> None:
-        """Choose the release of a node's next lives."""
+        """Choose the release of a node's next boots."""
         if not self._is_finished:
             (self._upgraded.discard if is_earlier else self._upgraded.add)(name)
 

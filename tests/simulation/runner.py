@@ -238,9 +238,9 @@ class _Run:
             workload.jobs.claim("up")
             world.loop.run(lambda: not workload.jobs.running, START_S)
         if self.plan.shape.workers_stay_away:
-            life = world.new_life("founder", stream(self.plan.seed, "founder"))
-            world.loop.run(world.loop.spawn(life, create_group(world, life)).done, START_S)
-            world.end_life(life)
+            boot = world.new_boot("founder", stream(self.plan.seed, "founder"))
+            world.loop.run(world.loop.spawn(boot, create_group(world, boot)).done, START_S)
+            world.end_boot(boot)
         began = world.loop.now
         workload.begin()
         if self.plan.shape.has_large_values:
@@ -267,7 +267,7 @@ class _Run:
         self._check_history()
         self._check_watchers()
         if self.plan.shape.contest and not self.outcome.violations:
-            done = world.loop.spawn(world.new_life("operator", stream(self.plan.seed, "operator")), contest(world))
+            done = world.loop.spawn(world.new_boot("operator", stream(self.plan.seed, "operator")), contest(world))
             if not world.loop.run(done.done, WORK_S):
                 self.report("everything completes", "two clusters that contest a prefix do not end")
             elif error := done.exception():
@@ -382,8 +382,8 @@ class _Run:
             self.report(IN_ORDER, consumers.behind())
         consumers.end()
         self.workload.lag.end()
-        life = world.new_life("auditor", stream(self.plan.seed, "after consumers"))
-        world.loop.run(world.loop.spawn(life, consumers.settle(life)).done, AUDIT_S)
+        boot = world.new_boot("auditor", stream(self.plan.seed, "after consumers"))
+        world.loop.run(world.loop.spawn(boot, consumers.settle(boot)).done, AUDIT_S)
         if self.plan.shape.changes_for_s:
             for _ in range(int(KEPT_S / NEWS_S)):
                 if self._given_up() or not still_kept(world):
@@ -406,18 +406,18 @@ class _Run:
                     return
             self.report("the log goes with the items", f"{SETTLE_S:g} s after the last write: {left}")
         elif not world.unsettled():
-            lives = {name: found[0] for name in names if (found := world.replica(name))}
+            boots = {name: found[0] for name in names if (found := world.replica(name))}
             unknown = self._next_entries_unknown_to_a_replica()
-            tickets = {name: replica.begin_purge() for name, replica in lives.items()}
+            tickets = {name: replica.begin_purge() for name, replica in boots.items()}
 
             def asked() -> list[str]:
-                """A ticket is of one life, and that may end: a purge reads rows that may be damaged."""
-                return [name for name, life in lives.items() if (now := world.replica(name)) and now[0] is life]
+                """A ticket is of one boot, and that may end: a purge reads rows that may be damaged."""
+                return [name for name, boot in boots.items() if (now := world.replica(name)) and now[0] is boot]
 
             growth = world.topology.growth
             if growth is not None and growth.version and not growth.done:
                 return
-            if not world.loop.run(lambda: all(lives[name].has_purged(tickets[name]) for name in asked()), SETTLE_S):
+            if not world.loop.run(lambda: all(boots[name].has_purged(tickets[name]) for name in asked()), SETTLE_S):
                 self.report("everything completes", "a purge does not end")
             elif any(entry in world.checks.truth.timelines[key].entries for key, entry in unknown):
                 # A peer's purge has completed an unacknowledged write, after this replica's purge had begun.
@@ -577,7 +577,7 @@ class _Run:
         outcome.refused = sum(type(one.result).__name__ == "Refused" for one in operations)
         outcome.unknown = sum(one.is_unknown for one in operations)
         outcome.faults = len(self.plan.faults)
-        outcome.crashes = sum(node.lives - 1 for node in world.nodes.values())
+        outcome.crashes = sum(node.boots - 1 for node in world.nodes.values())
         outcome.blocks = sum(report.blocks for report in self.workload.jobs.sink_reports)
         outcome.checked_pages = world.checks.checked_pages
         outcome.checked_evictions = world.checks.checked_evictions
@@ -597,7 +597,7 @@ class _Run:
 def _own_registries(patches: pytest.MonkeyPatch) -> None:
     """Replace the process's registries of calls and watches for one run.
 
-    Those of crashed lives never end, and each of them would keep the whole simulated cluster in memory.
+    Those of crashed boots never end, and each of them would keep the whole simulated cluster in memory.
     """
     patches.setattr(transports, "_begun", set())
     patches.setattr(subscriptions, "_subscriptions_by_store", {})
@@ -605,7 +605,7 @@ def _own_registries(patches: pytest.MonkeyPatch) -> None:
 
 @contextmanager
 def _quiet() -> Iterator[None]:
-    """Disable garbage collection of dead lives during a run, and suppress the errors that they cause."""
+    """Disable garbage collection of dead boots during a run, and suppress the errors that they cause."""
     collects, hook = gc.isenabled(), sys.unraisablehook
     logger = logging.getLogger("timetier")
     propagates, level = logger.propagate, logger.level
@@ -620,9 +620,9 @@ def _quiet() -> Iterator[None]:
         yield
     finally:
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # from coroutines that were never started because their life ended
+            warnings.simplefilter("ignore")  # from coroutines that were never started because their boot ended
             gc.collect()
-            gc.collect()  # what `finally` blocks of those lives have revived; the next run would freeze it
+            gc.collect()  # what `finally` blocks of those boots have revived; the next run would freeze it
         logger.removeHandler(silent)
         sys.unraisablehook = hook
         logger.propagate = propagates
@@ -632,4 +632,4 @@ def _quiet() -> Iterator[None]:
 
 
 def _ignore(_: Any) -> None:
-    """Ignore the errors of crashed lives' coroutines when they are collected."""
+    """Ignore the errors of crashed boots' coroutines when they are collected."""

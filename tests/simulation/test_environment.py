@@ -21,7 +21,7 @@ from timetier.cluster.nodes.replica.state.engine import EngineDamaged, EngineFai
 
 from .environment.cold_files import ColdFolder, SimFiles
 from .environment.disk import SimDisk, SimEngine, open_sim_identity
-from .environment.loop import Crashed, Life, SimLoop
+from .environment.loop import Boot, Crashed, SimLoop
 from .environment.network import NetworkConditions, SimNetwork
 from .trace import Trace
 
@@ -29,40 +29,40 @@ FOLDER = Path("/engine")
 
 
 def new_loop() -> SimLoop:
-    def fail(_: Life | None, error: BaseException) -> None:
+    def fail(_: Boot | None, error: BaseException) -> None:
         raise error
 
     return SimLoop(fail)  # type: ignore[abstract]  # the rest is for sockets
 
 
-def new_life(name: str = "node") -> Life:
-    return Life(name, lambda: 0.001)
+def new_boot(name: str = "node") -> Boot:
+    return Boot(name, lambda: 0.001)
 
 
-def new_disk(seed: int = 1) -> tuple[SimDisk, Life]:
-    disk, life = SimDisk("node", Random(seed)), new_life()
-    disk.life = life
-    return disk, life
+def new_disk(seed: int = 1) -> tuple[SimDisk, Boot]:
+    disk, boot = SimDisk("node", Random(seed)), new_boot()
+    disk.boot = boot
+    return disk, boot
 
 
 # ---- loop
 
 
 def test_time_jumps_to_the_next_timer() -> None:
-    loop, life, seen = new_loop(), new_life(), []
+    loop, boot, seen = new_loop(), new_boot(), []
 
     async def sleep() -> None:
         for seconds in (10.0, 0.5, 1_000.0):
             await asyncio.sleep(seconds)
             seen.append(round(loop.time(), 1))
 
-    task = loop.spawn(life, sleep())
+    task = loop.spawn(boot, sleep())
     assert loop.run(task.done, 5_000.0)
     assert seen == [10.0, 10.5, 1010.5]
 
 
-def test_a_paused_life_does_in_order_what_came_meanwhile_and_a_dead_one_nothing() -> None:
-    loop, life, seen = new_loop(), new_life(), []
+def test_a_paused_boot_does_in_order_what_came_meanwhile_and_a_dead_one_nothing() -> None:
+    loop, boot, seen = new_loop(), new_boot(), []
 
     async def count() -> None:
         try:
@@ -72,43 +72,43 @@ def test_a_paused_life_does_in_order_what_came_meanwhile_and_a_dead_one_nothing(
         finally:
             seen.append(-1)
 
-    loop.spawn(life, count())
+    loop.spawn(boot, count())
     loop.run(lambda: len(seen) == 2, 10.0)
-    loop.pause(life)
+    loop.pause(boot)
     loop.run(lambda: False, 100.0)
     assert seen == [0, 1]
-    loop.resume(life)
+    loop.resume(boot)
     loop.run(lambda: len(seen) == 3, 0.1)
     assert seen == [0, 1, 2]
-    life.dead = True
+    boot.dead = True
     loop.run(lambda: False, 100.0)
     assert seen == [0, 1, 2]
 
 
 def test_a_crash_inside_a_step_ends_the_step_and_is_no_error() -> None:
-    loop, life, seen = new_loop(), new_life(), []
+    loop, boot, seen = new_loop(), new_boot(), []
 
     async def crash() -> None:
-        life.dead = True
+        boot.dead = True
         raise Crashed
 
     async def wait_for_it() -> None:
         await asyncio.gather(asyncio.create_task(crash()), return_exceptions=True)
         seen.append("after the end")
 
-    loop.spawn(life, wait_for_it())
+    loop.spawn(boot, wait_for_it())
     loop.run(lambda: False, 1.0)
     assert not seen
 
 
 def test_one_thread_does_one_thing_after_the_other() -> None:
-    loop, life, pool, ends = new_loop(), new_life(), ThreadPoolExecutor(1), []
+    loop, boot, pool, ends = new_loop(), new_boot(), ThreadPoolExecutor(1), []
 
     async def work() -> None:
         jobs = [asyncio.get_running_loop().run_in_executor(pool, loop.time) for _ in range(3)]
         ends.extend([round(end, 4) for end in await asyncio.gather(*jobs)])
 
-    task = loop.spawn(life, work())
+    task = loop.spawn(boot, work())
     assert loop.run(task.done, 1.0)
     assert ends == [0.001, 0.002, 0.003]
 
@@ -119,22 +119,22 @@ def test_one_thread_does_one_thing_after_the_other() -> None:
 def ask(loop: SimLoop, network: SimNetwork, timeout_s: float = 1.0) -> tuple[Message | CallError, float]:
     async def call() -> Message | CallError:
         try:
-            return await network.transport(life).call("server", Ping(), timeout_s)
+            return await network.transport(boot).call("server", Ping(), timeout_s)
         except CallError as error:
             return error
 
-    life, began = new_life("client"), loop.now
-    task = loop.spawn(life, call())
+    boot, began = new_boot("client"), loop.now
+    task = loop.spawn(boot, call())
     assert loop.run(task.done, 10.0)
     return task.result(), loop.now - began
 
 
-def serve(loop: SimLoop, answered: list[float]) -> tuple[SimNetwork, Life]:
+def serve(loop: SimLoop, answered: list[float]) -> tuple[SimNetwork, Boot]:
     async def handle(_: Message) -> Message:
         answered.append(loop.now)
         return Pong()
 
-    network, server = SimNetwork(loop, Random(1), Trace(loop.time)), new_life("server")
+    network, server = SimNetwork(loop, Random(1), Trace(loop.time)), new_boot("server")
     network.register(server, handle)
     return network, server
 
@@ -167,7 +167,7 @@ def test_a_dead_server_refuses_and_a_doubled_one_way_frame_comes_twice() -> None
     assert isinstance(ask(loop, network)[0], Pong)
     loop.run(lambda: False, 5.0)
     assert len(answered) == 1  # as every transport promises
-    assert network.transport(new_life("client")).send("server", Ping())
+    assert network.transport(new_boot("client")).send("server", Ping())
     loop.run(lambda: False, 5.0)
     assert len(answered) == 3
     server.dead = True
@@ -181,8 +181,8 @@ def test_a_dead_server_refuses_and_a_doubled_one_way_frame_comes_twice() -> None
 def test_a_crash_keeps_what_was_synced_and_any_prefix_of_the_rest() -> None:
     kept = set()
     for seed in range(40):
-        disk, life = new_disk(seed)
-        engine = SimEngine(disk, life, FOLDER, create=True)
+        disk, boot = new_disk(seed)
+        engine = SimEngine(disk, boot, FOLDER, create=True)
         for number in range(6):
             engine.put(b"%d" % number, b"x")
             engine.put(b"also %d" % number, b"x")
@@ -190,11 +190,11 @@ def test_a_crash_keeps_what_was_synced_and_any_prefix_of_the_rest() -> None:
             if number == 2:
                 engine.sync()
         disk.power_off()
-        life.dead = True
+        boot.dead = True
         with pytest.raises(Crashed):
             engine.get(b"0")
-        disk.life = new_life()
-        rows = dict(SimEngine(disk, disk.life, FOLDER, create=False).scan(b"", b"\xff"))
+        disk.boot = new_boot()
+        rows = dict(SimEngine(disk, disk.boot, FOLDER, create=False).scan(b"", b"\xff"))
         count = len(rows) // 2
         assert rows.keys() == {part for n in range(count) for part in (b"%d" % n, b"also %d" % n)}
         kept.add(count)
@@ -202,8 +202,8 @@ def test_a_crash_keeps_what_was_synced_and_any_prefix_of_the_rest() -> None:
 
 
 def test_a_flush_covers_what_was_committed_before_it_began() -> None:
-    disk, life = new_disk()
-    engine = SimEngine(disk, life, FOLDER, create=True)
+    disk, boot = new_disk()
+    engine = SimEngine(disk, boot, FOLDER, create=True)
     engine.put(b"before", b"x")
     engine.commit()
     engine.work_begins("sync")
@@ -215,8 +215,8 @@ def test_a_flush_covers_what_was_committed_before_it_began() -> None:
 
 @pytest.mark.parametrize("after", range(1, 5))
 def test_a_planned_crash_falls_before_or_after_an_operation(after: int) -> None:
-    disk, life = new_disk()
-    engine = SimEngine(disk, life, FOLDER, create=True)
+    disk, boot = new_disk()
+    engine = SimEngine(disk, boot, FOLDER, create=True)
     ended: list[str] = []
     disk.on_crash = ended.append
     disk.crash_after = after
@@ -229,8 +229,8 @@ def test_a_planned_crash_falls_before_or_after_an_operation(after: int) -> None:
 
 
 def test_damage_and_failures_are_reported_never_skipped() -> None:
-    disk, life = new_disk()
-    engine = SimEngine(disk, life, FOLDER, create=True)
+    disk, boot = new_disk()
+    engine = SimEngine(disk, boot, FOLDER, create=True)
     for name in (b"1", b"2"):
         engine.put(name, b"x")
         engine.commit()
@@ -247,15 +247,15 @@ def test_damage_and_failures_are_reported_never_skipped() -> None:
         list(engine.scan(b"", b"\xff"))
     assert disk.engine.flip_bit()
     with pytest.raises(Corrupt, match="checksum"):
-        SimEngine(disk, life, FOLDER, create=False)
+        SimEngine(disk, boot, FOLDER, create=False)
     with pytest.raises(Corrupt, match="no database"):
-        SimEngine(disk, life, Path("/other"), create=False)
+        SimEngine(disk, boot, Path("/other"), create=False)
 
 
 def test_an_old_folder_brings_back_old_rows_and_an_old_boot() -> None:
-    disk, life = new_disk()
-    first = open_sim_identity(disk, life, "c", may_format=True)
-    engine = SimEngine(disk, life, FOLDER, create=True)
+    disk, boot = new_disk()
+    first = open_sim_identity(disk, boot, "c", may_format=True)
+    engine = SimEngine(disk, boot, FOLDER, create=True)
     engine.put(b"1", b"old")
     engine.commit()
     engine.sync()
@@ -263,19 +263,19 @@ def test_an_old_folder_brings_back_old_rows_and_an_old_boot() -> None:
     engine.put(b"1", b"new")
     engine.commit()
     engine.sync()
-    second = open_sim_identity(disk, life, "c", may_format=False)
+    second = open_sim_identity(disk, boot, "c", may_format=False)
     disk.put_folder(saved)
-    third = open_sim_identity(disk, life, "c", may_format=False)
+    third = open_sim_identity(disk, boot, "c", may_format=False)
     assert (first.boot, second.boot, third.boot) == (1, 2, 2)
-    assert second.life_number != third.life_number
-    assert SimEngine(disk, life, FOLDER, create=False).get(b"1") == b"old"
+    assert second.boot_number != third.boot_number
+    assert SimEngine(disk, boot, FOLDER, create=False).get(b"1") == b"old"
 
 
 # ---- cold files
 
 
-def cold_store(folder: ColdFolder, life: Life) -> FileStore:
-    return FileStore("/cold", 1, files=SimFiles(folder, life, lambda: 0), clock=lambda: 0.0, wall_s=lambda: 0.0).open()
+def cold_store(folder: ColdFolder, boot: Boot) -> FileStore:
+    return FileStore("/cold", 1, files=SimFiles(folder, boot, lambda: 0), clock=lambda: 0.0, wall_s=lambda: 0.0).open()
 
 
 def write(store: FileStore, name: str, data: bytes) -> None:
@@ -284,13 +284,13 @@ def write(store: FileStore, name: str, data: bytes) -> None:
 
 def test_a_verified_cold_file_survives_every_crash_and_a_half_written_one_leaves_no_trace() -> None:
     for seed in range(20):
-        disk, life = new_disk(seed)
+        disk, boot = new_disk(seed)
         folder = ColdFolder(disk)
-        store = cold_store(folder, life)
+        store = cold_store(folder, boot)
         write(store, "whole", b"x" * 100)
         store.write_piece("half", 0, 0, b"y" * 100, last=False, crc=0)
         disk.power_off()
-        again = cold_store(folder, life)
+        again = cold_store(folder, boot)
         assert [entry.name for entry in again.list_files()[0]] == ["whole"]
         assert again.read_piece("whole", 0, 200)[1] == b"x" * 100
 
@@ -298,9 +298,9 @@ def test_a_verified_cold_file_survives_every_crash_and_a_half_written_one_leaves
 def test_names_and_bytes_that_were_not_synced_may_be_lost() -> None:
     found: set[Any] = set()
     for seed in range(40):
-        disk, life = new_disk(seed)
+        disk, boot = new_disk(seed)
         folder = ColdFolder(disk)
-        files = SimFiles(folder, life, lambda: 0)
+        files = SimFiles(folder, boot, lambda: 0)
         path = Path("/cold/disk-0/file")
         with files.open(path, create=True) as opened:
             opened.write(b"abc", 0)
@@ -320,9 +320,9 @@ def test_names_and_bytes_that_were_not_synced_may_be_lost() -> None:
 def test_damage_to_a_cold_file_is_noticed(
     damage: Callable[[SimDisk, ColdFolder, Path], None], error: type[Exception]
 ) -> None:
-    disk, life = new_disk()
+    disk, boot = new_disk()
     folder = ColdFolder(disk)
-    store = cold_store(folder, life)
+    store = cold_store(folder, boot)
     write(store, "file", b"abcdefgh")
     damage(disk, folder, folder.files()[0])
     with pytest.raises(error):
@@ -331,14 +331,14 @@ def test_damage_to_a_cold_file_is_noticed(
 
 def test_what_the_repair_queue_has_noted_survives_every_crash_of_its_disk() -> None:
     for seed in range(150):
-        disk, life = new_disk(seed)
+        disk, boot = new_disk(seed)
         folder, random = ColdFolder(disk), Random(seed)
         place = Path("/cold")
         open_, doubtful = set[Repair](), set[Repair]()
         disk.crash_after = random.randrange(1, 60)
         disk.on_crash = lambda what: None
         try:
-            log = RepairLog(SimFiles(folder, life, lambda: 0), place)
+            log = RepairLog(SimFiles(folder, boot, lambda: 0), place)
             for number in range(20):
                 one = OpenRepair(Repair(f"f{number}", 8, 9, number, False), 1.0)
                 doubtful = {one.repair}
@@ -354,8 +354,8 @@ def test_what_the_repair_queue_has_noted_survives_every_crash_of_its_disk() -> N
                     log.append([done(ended.place)])
                 doubtful = set()
         except Crashed:
-            life = disk.life = new_life()
+            boot = disk.boot = new_boot()
         disk.crash_after = None
         disk.power_off()
-        found = {one.repair for one in RepairLog(SimFiles(folder, life, lambda: 0), place).read()}
+        found = {one.repair for one in RepairLog(SimFiles(folder, boot, lambda: 0), place).read()}
         assert found - doubtful == open_ - doubtful, f"seed {seed}"

@@ -13,7 +13,7 @@ from .world import World
 
 NODE = "storage-0-1"
 
-# Coroutines of crashed lives raise errors when they are collected.
+# Coroutines of crashed boots raise errors when they are collected.
 pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
 
 
@@ -100,7 +100,7 @@ def test_a_learner_that_is_wiped_or_damaged_begins_again() -> None:
         lab.close()
 
 
-def test_a_row_that_is_damaged_where_a_life_begins_to_read_is_copied_from_the_peers() -> None:
+def test_a_row_that_is_damaged_where_a_boot_begins_to_read_is_copied_from_the_peers() -> None:
     lab = Lab(4)
     lab.world.crash(NODE)
     lab.disk.engine.damaged_rows.update(lab.disk.engine.synced)

@@ -13,7 +13,7 @@ from timetier.cluster.infra.object_stores.store import STORE_REASON, NoSuchKey, 
 
 from .biased_plans import OBJECT_PLANS, TABLE_PLANS
 from .campaign import with_special_plans
-from .environment.loop import Life, SimLoop
+from .environment.loop import Boot, SimLoop
 from .environment.object_store import RELIABLE, SimObjectStore, StoreConditions
 from .plan import make_plan
 from .runner import run_plan
@@ -26,9 +26,9 @@ def play(
     conditions: StoreConditions, steps: Callable[[SimObjectStore, ObjectStore], Coroutine[Any, Any, None]]
 ) -> None:
     loop = SimLoop(lambda _, error: pytest.fail(repr(error)))  # type: ignore[abstract]
-    store, life = SimObjectStore(loop, Random(1), Trace(loop.time)), Life("node", lambda: 0.0)
+    store, boot = SimObjectStore(loop, Random(1), Trace(loop.time)), Boot("node", lambda: 0.0)
     store.conditions = conditions
-    task = loop.spawn(life, steps(store, store.client("cluster", life, "s3://b/p")))
+    task = loop.spawn(boot, steps(store, store.client("cluster", boot, "s3://b/p")))
     assert loop.run(task.done, 1_000.0)
     task.result()
 

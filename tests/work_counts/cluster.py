@@ -72,7 +72,7 @@ def as_part(part: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
 
 
 async def _stop_periodic_work(service: StorageService) -> None:
-    replica = service._life.replica
+    replica = service._life_cycle.replica
     assert replica is not None and service.status()["state"] == "voting", service.status()
     await service._node.tasks.stop()
     replica._hello_at = math.inf

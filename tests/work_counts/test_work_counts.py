@@ -122,7 +122,7 @@ def test_one_more_message_or_operation_of_rocksdb_fails_in_each_path(counts: Tab
             assert transport.send(STORAGE_NODES[0], Ping())
             return
         assert owner._node.transport.send(STORAGE_NODES[owner.number - 1], Ping())
-        database = owner._life.rocks._db
+        database = owner._life_cycle.rocks._db
         for _ in range(OPERATIONS[name].items):
             database.get(NO_ROW)
             database.delete(NO_ROW)

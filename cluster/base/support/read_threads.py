@@ -68,7 +68,7 @@ class ReadThreads:
 def _work(queue: SimpleQueue[tuple[Job, _Jobs] | None]) -> None:
     while (taken := queue.get()) is not None:
         _run(*taken)
-        del taken  # or an idle thread would keep the engine of an earlier life
+        del taken  # or an idle thread would keep the engine of an earlier boot
 
 
 def _run(job: Job, together: _Jobs) -> None:

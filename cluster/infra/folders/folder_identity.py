@@ -4,8 +4,8 @@ A replica's votes are promises, so it may vote only if the folder surely is its 
 `IDENTITY` (JSON, with a checksum) names the cluster, the node, the incarnation and the boot:
 
 - `incarnation` changes after a loss of data. `boot` is durably incremented at every start, before anything is sent, so
-  that no two lives of a replica ever use one ballot. A random `token` beside it distinguishes two starts with the same
-  boot number: one of the folder, one of a copy of it. `past` lists the earlier lives, by which a peer recognizes
+  that no two boots of a replica ever use one ballot. A random `token` beside it distinguishes two starts with the same
+  boot number: one of the folder, one of a copy of it. `past` lists the earlier boots, by which a peer recognizes
   whether a folder is the one that it saw last, or an older copy.
 - `learning` means that the data was lost: the replica must not vote before it has copied everything from its peers.
   With incarnation 0 it has not even begun to copy, and the contents of the folder are ignored.
@@ -38,8 +38,8 @@ from ...base.support.system_calls import read_from_disk
 from ...base.support.system_entries import SYSTEM_ENTRIES
 from ...errors import TimeTierError
 from ...former_paths import pickled_by_former_path
+from ...model.boot_ids import PAST_BOOTS
 from ...model.gates import GatedFormat
-from ...model.lives import PAST_LIVES
 from ...version import OLDEST_CLUSTER_VERSION
 from .folder_stamp import LOCK_FILE, ORIGIN_FILE, STAMP_FILE, keep_stamp
 
@@ -106,7 +106,7 @@ class Identity:
         self._changing = threading.Lock()  # the node's actor and its service change it from different threads
 
     @property
-    def life_number(self) -> int:
+    def boot_number(self) -> int:
         """Identifies this start in its incarnation. It grows with `boot`, and differs between copies of a folder."""
         return self.boot << TOKEN_BITS | self.token
 
@@ -130,10 +130,10 @@ class Identity:
             return not isinstance(error, FolderLost)
         return True
 
-    def begin_life(self) -> None:
+    def begin_boot(self) -> None:
         """Durably record a new start of the node. Raises OSError."""
         with self._change():
-            self._next_life()
+            self._next_boot()
 
     def lose_data(self) -> None:
         """Durably record that the folder's data is lost, so that later starts ignore it too. Raises OSError."""
@@ -144,7 +144,7 @@ class Identity:
         """Durably start a new incarnation as a learner. No peer may have seen its number before. Raises OSError."""
         with self._change():
             self.incarnation, self.boot, self.learning = incarnation, 0, True
-            self._next_life()
+            self._next_boot()
 
     def end_learning(self) -> None:
         """Record durably that everything was copied and verified: the replica may vote. Raises OSError."""
@@ -189,8 +189,8 @@ class Identity:
             self._lock.release()
         self._own.close()
 
-    def _next_life(self) -> None:
-        self.past = [*self.past, self.life_number][-PAST_LIVES:] if self.boot else []
+    def _next_boot(self) -> None:
+        self.past = [*self.past, self.boot_number][-PAST_BOOTS:] if self.boot else []
         self.boot += 1
         self.token = self._random_bits(TOKEN_BITS)
 
@@ -272,7 +272,7 @@ def open_identity(folder: Path, cluster_id: str, node: str, *, may_format: bool,
             lock = lock_folder(own)
             undo.callback(lock.release)
             identity = _read_or_format(own, lock, cluster_id, node, learning=not may_format)
-            identity.begin_life()
+            identity.begin_boot()
             with identity.entered() as anchor:
                 keep_stamp(folder, anchor)
             undo.pop_all()

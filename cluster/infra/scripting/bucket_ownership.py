@@ -21,9 +21,9 @@ from ...model.keys import bucket_of
 from ...model.messages import (
     Arrived,
     AskArrived,
-    AskLives,
+    AskBootIds,
     AskVersions,
-    Lives,
+    BootIds,
     Versions,
     unpack_i64,
 )
@@ -49,13 +49,13 @@ def query_rebalancing(view: View, node: str) -> Script[Rebalancing | None]:
 
     Raises Unavailable, also while it has yet to copy buckets that it should serve.
     """
-    lives, arrived = yield [Call(node, query, view.attempt_timeout_s()) for query in (AskLives(), AskArrived())]
-    if not isinstance(lives, Lives) or not isinstance(arrived, Arrived):
-        raise Unavailable(f"{node}: {reason_of(lives if not isinstance(lives, Lives) else arrived)}")
-    version = 0 if lives.growth is None else lives.growth.version
-    if not lives.votes or arrived.missing or arrived.version != version:
+    boots, arrived = yield [Call(node, query, view.attempt_timeout_s()) for query in (AskBootIds(), AskArrived())]
+    if not isinstance(boots, BootIds) or not isinstance(arrived, Arrived):
+        raise Unavailable(f"{node}: {reason_of(boots if not isinstance(boots, BootIds) else arrived)}")
+    version = 0 if boots.growth is None else boots.growth.version
+    if not boots.votes or arrived.missing or arrived.version != version:
         raise Unavailable(f"{node} is still copying buckets that have moved to it")
-    return lives.growth
+    return boots.growth
 
 
 def served_between(routing: Routing, group: int, first: Rebalancing | None, last: Rebalancing | None) -> ServedBuckets:

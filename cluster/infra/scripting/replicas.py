@@ -8,7 +8,7 @@ functions here choose the replicas, and go on to the next one if it raises Unava
 
 A node has no `View`, and a survey of named nodes needs none, since there is no order to choose:
 
-    lives = yield from Query(AskLives(), Lives, patience).ask(node)
+    lives = yield from Query(AskBootIds(), Lives, patience).ask(node)
     by_node, reasons = yield from Query(AskSpace(), SpaceUsed, patience).ask_all(nodes)
 
 A majority can only be had of answers that name `incarnations`, so mypy refuses a caller that could count the old

@@ -101,7 +101,7 @@ class AskSurvivor(Message):
 
 
 class Survivor(Message):
-    """Response to `AskSurvivor`. `growth`: as in `Lives`. `missing`: its buckets that it has yet to copy."""
+    """Response to `AskSurvivor`. `growth`: as in `BootIds`. `missing`: its buckets that it has yet to copy."""
 
     votes: bool
     growth: Rebalancing | None

@@ -46,24 +46,24 @@ IN_QUARANTINE = -2  # instead of a replica's version of such a timeline; like al
 # Payload of one timeline in `Checked`.
 SAME, DELTA, RANGE, POINT = 0, 1, 2, 3
 
-Life = tuple[int, int, int]
-"""(replica, incarnation, boot): one life of one replica. Compare only lives of one replica."""
+BootId = tuple[int, int, int]
+"""(replica, incarnation, boot number): one boot of one replica. Compare only boots of one replica."""
 
-Ballot = tuple[int, Life]
-"""(round, life). Totally ordered, and never used by two lives."""
+Ballot = tuple[int, BootId]
+"""(round, boot). Totally ordered, and never used by two boots."""
 
 SplitCall = tuple[bytes, int]
 """A client's call that went to several replicas of a group: one of its request ids, and a bit for each replica."""
 
 # They are plain tuples, as on the wire. These name their parts.
 round_of: Callable[[Ballot], int] = itemgetter(0)
-life_of: Callable[[Ballot], Life] = itemgetter(1)
-replica_of: Callable[[Life], int] = itemgetter(0)
-incarnation_of: Callable[[Life], int] = itemgetter(1)
-boot_of: Callable[[Life], int] = itemgetter(2)
+boot_id_of: Callable[[Ballot], BootId] = itemgetter(1)
+replica_of: Callable[[BootId], int] = itemgetter(0)
+incarnation_of: Callable[[BootId], int] = itemgetter(1)
+boot_of: Callable[[BootId], int] = itemgetter(2)
 
-NO_LIFE: Life = (-1, 0, 0)
-NO_BALLOT: Ballot = (-1, NO_LIFE)
+NO_BOOT_ID: BootId = (-1, 0, 0)
+NO_BALLOT: Ballot = (-1, NO_BOOT_ID)
 
 
 class Message(msgspec.Struct, array_like=True, tag=True):

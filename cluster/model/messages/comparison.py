@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ..placement.rebalancing import Rebalancing
-from .base import NO_LIFE, Ballot, Life, Message
+from .base import NO_BOOT_ID, Ballot, BootId, Message
 from .damage import Lost
 from .peers import Value
 
@@ -56,31 +56,31 @@ class Journals(Message):
     compared: dict[int, Position]
 
 
-class AskLives(Message):
-    """Rejoin: request for the replica's own life, and for the lives of other replicas that it has recorded."""
+class AskBootIds(Message, tag="AskLives"):
+    """Rejoin: request for the replica's own boot, and for the boots of other replicas that it has recorded."""
 
 
-class Lives(Message):
-    """Response to `AskLives`. `life`: of the responding replica.
+class BootIds(Message, tag="Lives"):
+    """Response to `AskBootIds`. `boot_id`: of the responding replica.
 
-    `votes`: whether it takes part in quorums, and all that it has recorded is durable. `noted`: durably recorded lives
+    `votes`: whether it takes part in quorums, and all that it has recorded is durable. `noted`: durably recorded boots
     of the other replicas. `growth`: the last state of a rebalancing that it has applied.
     """
 
-    life: Life
+    boot_id: BootId
     votes: bool
-    noted: list[Life]
+    noted: list[BootId]
     growth: Rebalancing | None = None
 
 
 class AskAccepted(Message):
     """Rejoin: request for all promised, accepted and applied entries of `bucket`, for timelines from `cursor` on.
 
-    `life`: of the learner that asks. It must have been recorded durably, so that its earlier votes no longer count.
+    `boot_id`: of the learner that asks. It must have been recorded durably, so that its earlier votes no longer count.
     `knows_losses`: always set, and no longer read.
     """
 
-    life: Life
+    boot_id: BootId
     bucket: int
     cursor: bytes
     knows_losses: bool = False
@@ -101,7 +101,7 @@ class AcceptedList(Message):
     values: list[Value | None]
     next_bucket: int
     next_cursor: bytes
-    life: Life = NO_LIFE  # life of the responding replica
+    boot_id: BootId = NO_BOOT_ID  # boot of the responding replica
     lost: Lost = Lost()
     placed: int = 0
 
@@ -140,7 +140,7 @@ class Digests(Message):
     digests: bytes
     next_bucket: int
     next_cursor: bytes
-    life: Life = NO_LIFE  # life of the responding replica
+    boot_id: BootId = NO_BOOT_ID  # boot of the responding replica
     donor: int = -1
     wiped: bytes = b""
 

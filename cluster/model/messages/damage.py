@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from ..timelines.deleted_spans import DeletedSpans
-from .base import Ballot, Life, Message
+from .base import Ballot, BootId, Message
 from .peers import CopiedReceipts
 
 ABOVE_ALL = b"\xff"  # timeline keys
@@ -97,12 +97,12 @@ class MarkMended(Message):
 
 
 class AskRemains(Message):
-    """Request of a peer for what one `life` of a replica has of a timeline (`replica/paxos/remains.py`).
+    """Request of a peer for what one `boot_id` of a replica has of a timeline (`replica/paxos/remains.py`).
 
     `fence`: if the replica has lost the timeline, it is to take it back only at this version or above; 0 to just look.
     """
 
-    life: Life
+    boot_id: BootId
     timeline: bytes
     fence: int
 
@@ -145,7 +145,7 @@ class AskRemainingRows(Message):
     `receipts_after`: the version after which receipts are wanted too; None for none.
     """
 
-    life: Life
+    boot_id: BootId
     timeline: bytes
     above: int
     up_to: int

@@ -9,7 +9,7 @@ import msgspec
 from ..gates import Gate
 from ..timelines.deleted_spans import DeletedSpans
 from ..timelines.version_bases import Jump
-from .base import KEPT_CHANGES, Ballot, Life, Message, Part, SplitCall
+from .base import KEPT_CHANGES, Ballot, BootId, Message, Part, SplitCall
 from .changes import WatchedEntry
 
 PATIENT_NOTICES = Gate(8)
@@ -21,7 +21,7 @@ class Value(Part, gc=False):
     It is excluded from garbage collection (`gc=False`), since it is in no cycle, and there are very many.
     """
 
-    origin: Life
+    origin: BootId
     written: int  # microseconds since 1970, by the clock of the origin
     request_ids: list[bytes]
     kinds: bytes
@@ -70,14 +70,14 @@ class Accepted(_Peer):
 class Accepts(_PeerStep):
     """`Accept` messages of round 0 for many timelines (see `paxos/flights.py`), each with the effect of a single one.
 
-    All have the ballot (0, `life`) and values of that origin; `before` is also the same for all. Parallel to
+    All have the ballot (0, `boot_id`) and values of that origin; `before` is also the same for all. Parallel to
     `timelines`: `entries` and `written` (int64), `id_counts` and `counts` (uint32), the number of `request_ids` (16
     bytes each) and of elements in the flat columns `kinds`, `keys` and `values` that belong to each.
     `jump_to`: the version that all of them jump to, 0 for none.
     """
 
-    number: int  # number of the flight, never used twice by one life
-    life: Life
+    number: int  # number of the flight, never used twice by one boot
+    boot_id: BootId
     before: Ballot
     timelines: list[bytes]
     entries: bytes
@@ -92,28 +92,28 @@ class Accepts(_PeerStep):
 
 
 class AcceptedAll(_PeerStep):
-    """Acceptance of all entries of `Accepts` `number` of `life`, except for `others` (uint32 column of indices).
+    """Acceptance of all entries of `Accepts` `number` of `boot_id`, except for `others` (uint32 column of indices).
 
     It implies nothing about those.
     """
 
     number: int
-    life: Life
+    boot_id: BootId
     others: bytes
 
 
 class ChosenAll(_PeerStep):
-    """All entries of `Accepts` `number` of `life` were chosen at its ballot."""
+    """All entries of `Accepts` `number` of `boot_id` were chosen at its ballot."""
 
     number: int
-    life: Life
+    boot_id: BootId
 
 
 class Unheard(_PeerStep):
     """Response to a `ChosenAll` whose `Accepts` the sender does not remember."""
 
     number: int
-    life: Life
+    boot_id: BootId
 
 
 class Nack(_Peer):
@@ -177,7 +177,7 @@ class State(_Peer):
 
     version: int
     ballot: Ballot
-    origin: Life
+    origin: BootId
     wiped: int
     needs_system: int
     request_ids: list[tuple[int, list[bytes]]]
@@ -196,18 +196,18 @@ PeerMessage = SingleMessage | Accepts | AcceptedAll | ChosenAll | Unheard
 
 
 FlushMark = tuple[int, int, int]
-"""(incarnation, boot, number): in that life, a replica's database had flushed its writes up to that number."""
+"""(incarnation, boot, number): in that boot, a replica's database had flushed its writes up to that number."""
 NO_MARK: FlushMark = (0, 0, 0)
 
 
 class PeerBatch(Message):
     """All messages of one replica to another after one step, in order."""
 
-    life: Life
+    boot_id: BootId
     incarnation_seen: int  # the receiver's incarnation as known to the sender, so that a replaced process detects it
     boot_seen: int
     messages: list[PeerMessage]
-    past: list[int] = []  # boots of the sender's earlier lives, until the receiver has confirmed the current one
+    past: list[int] = []  # boots of the sender's earlier boots, until the receiver has confirmed the current one
     full: bool = False  # the sender's disk has no space for new values
     placed: int = 0  # version of the rebalancing that the sender has applied
     calls: list[SplitCall] = []  # those of the `Write` messages that the sender took since its last batch

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from ..placement.rebalancing import Rebalancing
-from .base import KEPT_CHANGES, Ballot, Life, Message, Part
+from .base import KEPT_CHANGES, Ballot, BootId, Message, Part
 from .changes import ConsumedTables
 from .peers import Entries, Fetch, State, Value
 
@@ -40,7 +40,7 @@ class OpenValue(Part):
 class MovingList(Message):
     """Response to `AskMoving`. `chosen`: int64, the version of each timeline.
 
-    `next_cursor`: where to continue, b"" at the end. `life`: of the responding replica; `incarnations`: as in
+    `next_cursor`: where to continue, b"" at the end. `boot_id`: of the responding replica; `incarnations`: as in
     `Versions`. `absent`: buckets (uint32) in which this replica has accepted nothing, since it has never served them.
     `consumed`: so that a new group keeps changes from the first entry that it copies.
     """
@@ -49,7 +49,7 @@ class MovingList(Message):
     chosen: bytes
     opens: list[OpenValue]
     next_cursor: bytes
-    life: Life
+    boot_id: BootId
     incarnations: list[int]
     absent: bytes
     consumed: Annotated[ConsumedTables | None, KEPT_CHANGES] = None

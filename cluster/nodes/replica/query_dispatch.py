@@ -152,7 +152,7 @@ def slices(replica: Replica, message: Message) -> Slices[Answer]:
 
 
 def require_data(replica: Replica) -> None:
-    """Check that a replica votes, or only waits for a peer to confirm its life. Raises Unavailable."""
+    """Check that a replica votes, or only waits for a peer to confirm its boot. Raises Unavailable."""
     if replica.state != JOINING:
         replica.require_voting()
 

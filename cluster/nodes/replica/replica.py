@@ -33,14 +33,14 @@ from ...model.messages import (
     Accepts,
     AskAccepted,
     BeginRestore,
+    BootId,
+    BootIds,
     Checked,
     Chosen,
     ChosenAll,
     Dumped,
     Entries,
     Fetch,
-    Life,
-    Lives,
     Lost,
     Message,
     Nack,
@@ -126,8 +126,8 @@ class Replica(Member):
     """A replica of one storage group; see the module's docstring.
 
     `owned`: buckets of this group, ascending. `buckets`: number of buckets in the whole cluster. `past`: boots of
-    earlier lives of this folder in this incarnation, oldest first. `learner`: whether the replica lost its data.
-    `versions`: the version cache of this life; None for a small one in memory. `quarantine`: that of the node; None to
+    earlier boots of this folder in this incarnation, oldest first. `learner`: whether the replica lost its data.
+    `versions`: the version cache of this boot; None for a small one in memory. `quarantine`: that of the node; None to
     have every error raised. `wall_us`: the time for writes. `deletion_time_us`: the time by which the sink may delete
     items; None for the same.
     """
@@ -137,7 +137,7 @@ class Replica(Member):
         *,
         replica: int,
         replicas: int,
-        life: Life,
+        boot_id: BootId,
         buckets: int,
         owned: Sequence[int],
         engine: Engine,
@@ -158,7 +158,7 @@ class Replica(Member):
         self.core = Core(
             replica=replica,
             replicas=replicas,
-            life=life,
+            boot_id=boot_id,
             buckets=buckets,
             engine=engine,
             settings=settings,
@@ -310,22 +310,22 @@ class Replica(Member):
         self.core.outbox.reply(reply_id, answer, after)
 
     def accepted_list(self, message: AskAccepted) -> tuple[Message, int]:
-        """Return what this replica has accepted, for a learner whose life it has recorded."""
-        learner = replica_of(message.life)
-        if self.core.lives.get(learner) != message.life or self._life_batch > self.core.durable:
+        """Return what this replica has accepted, for a learner whose boot it has recorded."""
+        learner = replica_of(message.boot_id)
+        if self.core.boot_ids.get(learner) != message.boot_id or self._boot_batch > self.core.durable:
             self._hello = True
             raise Unavailable(
-                f"incarnation {message.life} of replica {learner} is not recorded on disk yet", retry_after_s=HELLO_S
+                f"incarnation {message.boot_id} of replica {learner} is not recorded on disk yet", retry_after_s=HELLO_S
             )
         answer, after = self.learning.accepted_list(message, self.owned_set)
         answer.placed = self.handover.version
         return answer, max(after, self.handover.placement_batch)
 
-    def lives(self) -> Lives:
-        """Return this replica's life and the lives of its peers. Works in any state; includes only what is durable."""
+    def boot_ids(self) -> BootIds:
+        """Return this replica's boot and the boots of its peers. Works in any state; includes only what is durable."""
         if self._has_unflushed_records:
-            return Lives(self.core.life, False, [])
-        return Lives(self.core.life, self.state == VOTING, list(self.core.lives.values()), self.handover.growth)
+            return BootIds(self.core.boot_id, False, [])
+        return BootIds(self.core.boot_id, self.state == VOTING, list(self.core.boot_ids.values()), self.handover.growth)
 
     def begin_voting(self) -> None:
         """Start taking part in quorums, after everything was copied, verified and made durable."""
@@ -350,11 +350,11 @@ class Replica(Member):
     # ---- peers
 
     def peer(self, now: float, sender: int, peer_batch: PeerBatch) -> None:
-        """Process a batch from a peer. The peer's life is recorded durably before anything is answered."""
+        """Process a batch from a peer. The peer's boot is recorded durably before anything is answered."""
         self._now = now
-        if self._usual.get(sender) == (peer_batch.life, peer_batch.incarnation_seen, peer_batch.boot_seen):
+        if self._usual.get(sender) == (peer_batch.boot_id, peer_batch.incarnation_seen, peer_batch.boot_seen):
             self._heard_at[sender] = now
-        elif not self._take_lives(now, sender, peer_batch):
+        elif not self._take_boot_ids(now, sender, peer_batch):
             return
         if self.state not in (VOTING, LEARNING) or peer_batch.placed < self.handover.since:
             return
@@ -368,9 +368,9 @@ class Replica(Member):
                 if not is_sound(message):
                     raise InvalidRequest("its columns differ in length")
                 if isinstance(message, _OF_FLIGHTS):
-                    self._peer_flight(now, sender, peer_batch.life, message)
+                    self._peer_flight(now, sender, peer_batch.boot_id, message)
                 elif int.from_bytes(message.timeline[:4], "big") in self.core.owned:
-                    self._peer_message(now, sender, peer_batch.life, message)
+                    self._peer_message(now, sender, peer_batch.boot_id, message)
             except InvalidRequest:
                 if self.core.is_half_written:
                     raise
@@ -394,19 +394,19 @@ class Replica(Member):
                 self.core.isolation.isolate(timeline.key, error)
 
     def _peer_flight(
-        self, now: float, sender: int, life: Life, message: Accepts | AcceptedAll | ChosenAll | Unheard
+        self, now: float, sender: int, boot_id: BootId, message: Accepts | AcceptedAll | ChosenAll | Unheard
     ) -> None:
         match message:
             case Accepts():
                 self.accept_receiver.on_accepts(sender, message, now)
             case AcceptedAll():
-                self.proposer.on_accepted_all(sender, life, message, now)
+                self.proposer.on_accepted_all(sender, boot_id, message, now)
             case ChosenAll():
                 self.accept_receiver.on_chosen_all(sender, message, now)
             case Unheard():
                 self.proposer.accept_sender.on_unheard(sender, message)
 
-    def _peer_message(self, now: float, sender: int, life: Life, message: SingleMessage) -> None:
+    def _peer_message(self, now: float, sender: int, boot_id: BootId, message: SingleMessage) -> None:
         timelines = self.core.timelines
         is_copy = timelines.relearned and isinstance(message, _FOR_LEARNERS)
         timeline = timelines.to_catch_up(message.timeline) if is_copy else timelines.of(message.timeline)
@@ -414,13 +414,13 @@ class Replica(Member):
             case Accept():
                 self.acceptor.on_accept(timeline, sender, message, now)
             case Accepted():
-                self.proposer.on_accepted(timeline, sender, life, message, now)
+                self.proposer.on_accepted(timeline, sender, boot_id, message, now)
             case Chosen():
                 self.acceptor.on_chosen(timeline, sender, message, now)
             case Prepare():
                 self.acceptor.on_prepare(timeline, sender, message, now)
             case Promise():
-                self.proposer.on_promise(timeline, sender, life, message, now)
+                self.proposer.on_promise(timeline, sender, boot_id, message, now)
             case Nack():
                 self.proposer.on_nack(timeline, message, now)
             case Fetch():
@@ -495,7 +495,7 @@ class Replica(Member):
         return self.purges.begin(keeps_popped=keeps_popped, drops_changes_us=drops_changes_us)
 
     def has_purged(self, ticket: int) -> bool:
-        """Return whether the deletions for a ticket of this life were handed to the engine."""
+        """Return whether the deletions for a ticket of this boot were handed to the engine."""
         return ticket <= self.purges.done
 
     # ---- output
@@ -512,7 +512,7 @@ class Replica(Member):
 
     @property
     def waits_for_disk(self) -> bool:
-        """Whether the outbox, a vote of this replica, `lives`, the journal or an eviction waits for a flush."""
+        """Whether the outbox, a vote of this replica, `boot_ids`, the journal or an eviction waits for a flush."""
         durable = self.core.durable
         if self.proposer.waits_for_disk or self._has_unflushed_records or self.core.journal.compared_batch > durable:
             return True
@@ -525,8 +525,8 @@ class Replica(Member):
 
     @property
     def _has_unflushed_records(self) -> bool:
-        """Whether a peer's life or the placement is not durable. No peer can rejoin until both are."""
-        return self._life_batch > self.core.durable or self.handover.placement_batch > self.core.durable
+        """Whether a peer's boot or the placement is not durable. No peer can rejoin until both are."""
+        return self._boot_batch > self.core.durable or self.handover.placement_batch > self.core.durable
 
     def answers(self) -> list[tuple[int, Message]]:
         """Remove and return the responses that wait for no fsync; they need not wait for the step's end either."""
@@ -556,8 +556,8 @@ class Replica(Member):
         self.proposer.close_step(now)
         if not (core.outbox.messages or self._hello):
             return output
-        if self._life_batch > core.durable:
-            return output  # a peer's life must be on disk before we send it anything
+        if self._boot_batch > core.durable:
+            return output  # a peer's boot must be on disk before we send it anything
         leaving: dict[int, list[PeerMessage]] = {peer: [] for peer in core.peers} if self._hello else {}
         self._hello = False
         if core.outbox.messages:

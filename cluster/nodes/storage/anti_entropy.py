@@ -23,10 +23,10 @@ logger = logging.getLogger(__name__)
 class AntiEntropy:
     """Periodic catch-up of a replica with its peers, from `start` on. `figures`: for the status."""
 
-    def __init__(self, node: NodeContext, life: LifeCycle, steps: Steps) -> None:
+    def __init__(self, node: NodeContext, life_cycle: LifeCycle, steps: Steps) -> None:
         self.figures: CatchUpStatus = {"rounds": 0, "behind": 0, "is_caught_up": False}
         self._node = node
-        self._life = life
+        self._life_cycle = life_cycle
         self._steps = steps
         self._pause_s = FIRST_PAUSE_S
 
@@ -37,7 +37,7 @@ class AntiEntropy:
 
     async def _compare(self) -> float:
         """Do a round, and return the pause until the next. The error of a peer is raised after the others' turns."""
-        replica = self._life.replica
+        replica = self._life_cycle.replica
         if replica is None or replica.state != VOTING:
             self.figures["is_caught_up"] = False
             return self._pause_s

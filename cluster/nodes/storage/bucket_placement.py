@@ -53,22 +53,22 @@ logger = logging.getLogger(__name__)
 class BucketPlacement:
     """Applies the states of a rebalancing. `reason`: why the last round of copying failed, "" if it did not."""
 
-    def __init__(self, node: NodeContext, group: int, steps: Steps, life: LifeCycle) -> None:
+    def __init__(self, node: NodeContext, group: int, steps: Steps, life_cycle: LifeCycle) -> None:
         self.reason = ""
         self._node = node
         self._group = group
         self._steps = steps
-        self._life = life
+        self._life_cycle = life_cycle
         self._latest = node.topology.growth
         self._changed = asyncio.Event()
         self._completing: dict[int, asyncio.Task[Exception | None]] = {}  # by old group
         self._preparing = asyncio.Lock()
         self._tokens = TokenBucket(0.0, node.now())
 
-    # ------------------------------------------------------------ lives
+    # ------------------------------------------------------------ boots
 
     def buckets_at_start(self, engine: Engine) -> list[int]:
-        """Return the buckets that a new life of the replica serves at first, before `begin`."""
+        """Return the buckets that a new boot of the replica serves at first, before `begin`."""
         rebalancing = stored_growth(engine.get(PLACEMENT_KEY))
         if rebalancing is None and self._latest is not None:
             rebalancing = self._before(self._latest)
@@ -78,7 +78,7 @@ class BucketPlacement:
         return sorted(self._share(rebalancing).owned)
 
     def begin(self, replica: Replica) -> None:
-        """Apply the latest state of the rebalancing to a new life of the replica."""
+        """Apply the latest state of the rebalancing to a new boot of the replica."""
         stored = stored_growth(replica.core.engine.get(PLACEMENT_KEY))
         if stored is not None:
             replica.handover.resume(self._share(stored))
@@ -101,12 +101,12 @@ class BucketPlacement:
 
     def apply(self, rebalancing: Rebalancing | None) -> None:
         """Apply a state of the rebalancing, if it is the latest."""
-        if rebalancing is not None and self._record(rebalancing) and self._life.replica is not None:
+        if rebalancing is not None and self._record(rebalancing) and self._life_cycle.replica is not None:
             self._steps.take(self._apply)
 
     def begin_applying(self, message: ApplyRebalancing, reply: Reply) -> bool:
         """Apply a state of the rebalancing, whether this replica votes or not."""
-        self._life.require_replica()
+        self._life_cycle.require_replica()
         if message.growth.sealed:
             self._node.tasks.spawn("bucket-seal", self._seal_batch(message, reply))
         else:
@@ -117,7 +117,7 @@ class BucketPlacement:
         """Apply a state that seals a batch: its timelines are first written out, in slices."""
         try:
             await self._prepare(message.growth)
-            self._life.require_replica()
+            self._life_cycle.require_replica()
         except Exception as error:
             reply(error)
         else:
@@ -135,7 +135,7 @@ class BucketPlacement:
     async def _prepare(self, rebalancing: Rebalancing) -> None:
         """Do most of the work of `_place` in short steps, between which requests are served. Raises Unavailable."""
         async with self._preparing:
-            replica = self._life.replica
+            replica = self._life_cycle.replica
             if replica is None or rebalancing.version <= replica.handover.version:
                 return
             step = self._steps.of(replica)
@@ -176,7 +176,7 @@ class BucketPlacement:
         self._node.tasks.repeat(TASK, self._copy_wanted, wake=self._changed, backoff=Backoff(0.0, 0.0))
 
     async def _copy_wanted(self) -> float:
-        replica = self._life.replica
+        replica = self._life_cycle.replica
         self._changed.clear()
         if replica is None or replica.state != VOTING or not replica.handover.wanted():
             return RETRY_S if self._latest is not None and not self._latest.done else math.inf
@@ -207,7 +207,7 @@ class BucketPlacement:
         if behind > FEW:
             await self._pause(ROUND_S)
             return
-        while self._life.replica is replica and not (handover.wants_comparison or self._changed.is_set()):
+        while self._life_cycle.replica is replica and not (handover.wants_comparison or self._changed.is_set()):
             self._node.tasks.note_progress(TASK)  # the move may be paused
             await self._pause(POLL_S)
 
@@ -285,7 +285,7 @@ class BucketPlacement:
 
     def status(self) -> HandoverStatus | None:
         """Return the progress for display, None if the number of groups never changed."""
-        replica = self._life.replica
+        replica = self._life_cycle.replica
         if replica is None or replica.handover.placement is None:
             return None
         placement = replica.handover.placement

@@ -32,10 +32,10 @@ _NOT_TABLES = 10  # of RocksDB's open files
 class Capacity:
     """The checks of one node, from `start` on. `figures`: for the status."""
 
-    def __init__(self, node: NodeContext, life: LifeCycle, steps: Steps) -> None:
+    def __init__(self, node: NodeContext, life_cycle: LifeCycle, steps: Steps) -> None:
         self.figures: CapacityStatus = {"timelines": None, "shortages": []}
         self._node = node
-        self._life = life
+        self._life_cycle = life_cycle
         self._steps = steps
         self._per_bucket: float | None = None  # timelines
         self._counted_at = -math.inf
@@ -47,7 +47,7 @@ class Capacity:
 
     async def check(self) -> float:
         """Update `figures`, and return the pause until the next time. Raises Unavailable."""
-        replica, engine, config = self._life.replica, self._life.rocks, self._node.config
+        replica, engine, config = self._life_cycle.replica, self._life_cycle.rocks, self._node.config
         if replica is None or engine is None:
             return CHECK_S
         engine.adapt_to_size()
@@ -56,7 +56,7 @@ class Capacity:
             *engine_shortages(size, engine.space.table_count(), config.engine_cache_mb, engine.open_files),
             *self._cache_shortages(replica),
         ]
-        if size < COUNTED_FROM_BYTES or self._life.rejoining is not None:
+        if size < COUNTED_FROM_BYTES or self._life_cycle.rejoining is not None:
             self._per_bucket, self._counted_at = None, -math.inf
         elif self._node.now() >= self._counted_at + COUNT_EVERY_S:
             self._per_bucket, self._counted_at = await self._sample(replica), self._node.now()
@@ -66,7 +66,7 @@ class Capacity:
 
     def _cache_shortages(self, replica: Replica) -> Iterator[str]:
         config, versions = self._node.config, replica.core.versions
-        before = self._look_ups if versions.asked >= self._look_ups[0] else (0, 0)  # each life counts anew
+        before = self._look_ups if versions.asked >= self._look_ups[0] else (0, 0)  # each boot counts anew
         asked, hits = versions.asked - before[0], versions.known - before[1]
         self._look_ups = versions.asked, versions.known
         # A timeline that has changed is a miss too, for which a larger cache would do nothing: so it takes many.

@@ -33,10 +33,10 @@ _ROW_BYTES, _ROW_BYTES_AFTER_JUMP, _ROW_BYTES_UNTIL_OPERATOR = 8, 9, 10
 class ClockMonitor:
     """Keeps a `GroupClock` over the restarts of a node, gives a new group its first time, and reports on the clock."""
 
-    def __init__(self, clock: GroupClock, node: NodeContext, life: LifeCycle) -> None:
+    def __init__(self, clock: GroupClock, node: NodeContext, life_cycle: LifeCycle) -> None:
         self._clock = clock
         self._node = node
-        self._life = life
+        self._life_cycle = life_cycle
         self._saved_us = 0
         self._saved_bytes = _ROW_BYTES
         self._is_jump_durable = False
@@ -99,13 +99,13 @@ class ClockMonitor:
         if message.data_time_us:
             clock.go_back(message.data_time_us)
         if (message.confirm or message.data_time_us) and not await self._flush():
-            raise Unavailable(f"{self._node.name} can't store its time: {self._life.failed}")
+            raise Unavailable(f"{self._node.name} can't store its time: {self._life_cycle.failed}")
         return ClockReading(clock.own_us(), clock.now_us(), clock.passed_us(), clock.error_us(), clock.jump_us())
 
     async def _flush(self) -> bool:
         """Save, and wait for the disk: on an idle node nothing else would. Return whether that has succeeded."""
-        engine = self._life.engine
-        if engine is None or self._life.replica is None:
+        engine = self._life_cycle.engine
+        if engine is None or self._life_cycle.replica is None:
             return False
         try:
             self.save(engine)
@@ -113,10 +113,10 @@ class ClockMonitor:
             engine.commit()
             await self._node.flusher.after(engine.sync)
         except Exception as error:
-            if self._life.engine is engine:
-                self._life.end_after_error(error)
+            if self._life_cycle.engine is engine:
+                self._life_cycle.end_after_error(error)
             return False
-        self._is_jump_durable = self._life.engine is engine and saved == (self._saved_us, self._saved_bytes)
+        self._is_jump_durable = self._life_cycle.engine is engine and saved == (self._saved_us, self._saved_bytes)
         return True
 
     def alarms(self, replica: Replica) -> Iterator[str]:

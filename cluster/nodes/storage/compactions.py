@@ -72,7 +72,7 @@ class Compactions:
     def __init__(
         self,
         node: NodeContext,
-        life: LifeCycle,
+        life_cycle: LifeCycle,
         disk: DiskSpace,
         wall_us: Callable[[], int],
         sweep_within_s: float,
@@ -89,7 +89,7 @@ class Compactions:
         self.shortages = 0
         self.waits_for_scans_since = math.inf
         self._node = node
-        self._life = life
+        self._life_cycle = life_cycle
         self._disk = disk
         self._is_urgent = is_urgent
         self._drop_checkpoint = drop_checkpoint
@@ -102,8 +102,8 @@ class Compactions:
 
     @property
     def space(self) -> EngineSpace | None:
-        """The space of the current engine; None between lives, or if the engine has no files to compact."""
-        return None if (engine := self._life.rocks) is None else engine.space
+        """The space of the current engine; None between boots, or if the engine has no files to compact."""
+        return None if (engine := self._life_cycle.rocks) is None else engine.space
 
     def ask_for_sweep(self, until_us: int) -> Callable[[], bool]:
         """Request a sweep; return a function that checks whether it is done. `until_us`: see `Ledger.begin_sweep`."""
@@ -112,7 +112,7 @@ class Compactions:
         return lambda: self._sweeps_done >= needed
 
     def start(self) -> None:
-        """Work on the engine of each life."""
+        """Work on the engine of each boot."""
         self._node.tasks.repeat(TASK, self._work, backoff=Backoff(RETRY_S, RETRY_S), within_s=PIECE_WITHIN_S)
 
     async def _work(self) -> float:
@@ -126,7 +126,7 @@ class Compactions:
                 self._seen = None
                 if self.space is space:
                     self._record_failure(error)
-                if self.space is space:  # else the error has come with the end of the life, which reports it
+                if self.space is space:  # else the error has come with the end of the boot, which reports it
                     raise
         self.waits_for, self._seen = "", None
         return LOOK_S
@@ -136,7 +136,7 @@ class Compactions:
             logger.warning("%s can't free the space of deleted rows yet: %s", self._node.name, str(error))
         self.waits_for = str(error)
         if isinstance(error, EngineDamaged):
-            self._life.end_after_error(error)
+            self._life_cycle.end_after_error(error)
 
     async def _look(self, space: EngineSpace) -> None:
         ledger, now = space.ledger, self._node.now

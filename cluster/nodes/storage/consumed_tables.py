@@ -42,7 +42,7 @@ class Announcer:
         is_open = KEPT_CHANGES.is_open(node.topology.cluster_version) and node.topology.restoring is None
         if not is_open or bucket_of(key) not in core.owned or core.quarantine.covers(key):
             return
-        state, in_memory = (core.life, node.topology.epoch, core.owned), core.timelines.peek(key)
+        state, in_memory = (core.boot_id, node.topology.epoch, core.owned), core.timelines.peek(key)
         if state != self._read_for or (in_memory and in_memory.chosen > self._consumed.version):
             self._read_for, self._due, self._next_at = state, {}, 0.0
             if version := (in_memory.chosen if in_memory else core.timelines.chosen_of([key])[0]):

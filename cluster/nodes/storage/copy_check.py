@@ -17,7 +17,7 @@ from ...infra.scripting.digest_reports import DIFFERS, EQUAL, Comparison, report
 from ...infra.scripting.effects import Script
 from ...infra.scripting.replicas import Query
 from ...model.keys import bucket_of
-from ...model.messages import NO_LIFE, AskDigests, Digests
+from ...model.messages import NO_BOOT_ID, AskDigests, Digests
 from ..replica.paxos.member import LEARNING, VOTING
 from ..replica.replica import Replica
 from ..replica.state.copy_record import CopyRecord
@@ -38,9 +38,9 @@ WITHIN_S = 3_600.0  # a digest takes as long as reading its timeline, in a tenth
 class CopyCheck:
     """The comparison of one node. All methods are called on its event loop."""
 
-    def __init__(self, node: NodeContext, life: LifeCycle, steps: Steps) -> None:
+    def __init__(self, node: NodeContext, life_cycle: LifeCycle, steps: Steps) -> None:
         self._node = node
-        self._life = life
+        self._life_cycle = life_cycle
         self._steps = steps
         self._is_running = False
         self._timeout = GrowingTimeout()  # a digest takes as long as reading its timeline
@@ -49,8 +49,8 @@ class CopyCheck:
         self._time_left = TimeLeft()
 
     def resume(self) -> None:
-        """Begin or continue, if the life that has just begun has an unchecked copy, or is about to make one."""
-        replica = self._life.replica
+        """Begin or continue, if the boot that has just begun has an unchecked copy, or is about to make one."""
+        replica = self._life_cycle.replica
         is_copy = replica is not None and (replica.learning.copy is not None or replica.state == LEARNING)
         if is_copy and not self._is_running:
             self._is_running, self._time_left = True, TimeLeft()
@@ -83,7 +83,7 @@ class CopyCheck:
 
     async def _work(self) -> float | None:
         """Compare some timelines. Both nodes answer as background work; the pause leaves room for other such work."""
-        node, replica = self._node, self._life.replica
+        node, replica = self._node, self._life_cycle.replica
         if replica is not None and replica.state == LEARNING:
             return AGAIN_S
         if replica is None or (record := replica.learning.copy) is None:
@@ -142,6 +142,6 @@ class CopyCheck:
     def _digests(self, replica: Replica, node: str, request: AskDigests) -> Script[Digests]:
         """Raises Unavailable, also for a replaced process of a peer: its folder may be an old one, or empty."""
         found = yield from Query(request, Digests, self._timeout.patience(), on_slow=self._timeout.double).ask(node)
-        if found.life < replica.core.lives.get(found.life[0], NO_LIFE):
+        if found.boot_id < replica.core.boot_ids.get(found.boot_id[0], NO_BOOT_ID):
             raise Unavailable(f"{node}: an outdated process of this node responded")
         return found

@@ -25,7 +25,7 @@ STUCK_S = 5.0
 
 
 class ReplicaStep(Protocol):
-    """Runs work on the replica, as one step of its node. Raises when that life has ended."""
+    """Runs work on the replica, as one step of its node. Raises when that boot has ended."""
 
     def __call__(self, work: Callable[[Replica], T]) -> T: ...
 

@@ -35,7 +35,7 @@ class CountReads:
     async def _run(self, replica: Replica, count: PendingCount, read: PartRead) -> None:
         async with self._room:
             found = await self._read(count.timeline, read)
-        with suppress(TimeTierError):  # the life of the replica has ended, and its requests with it
+        with suppress(TimeTierError):  # the boot of the replica has ended, and its requests with it
             self._steps.of(replica)(lambda _: replica.counted(self._node.now(), count, found))
 
     async def _read(self, timeline: bytes, read: PartRead) -> CountedPart | int:

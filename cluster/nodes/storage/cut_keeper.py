@@ -39,7 +39,7 @@ CutMessage = PrepareCut | BeginCut | ResumeFlushes | RenewCut | EndCut
 
 @dataclass(slots=True)
 class _Lease:
-    """A cut of the life `replica`. `batch`: the last one of the engine that is in its rows."""
+    """A cut of the boot `replica`. `batch`: the last one of the engine that is in its rows."""
 
     replica: Replica
     batch: int
@@ -52,11 +52,16 @@ class CutKeeper:
     """The cuts of one node. All methods are called on its event loop."""
 
     def __init__(
-        self, node: NodeContext, life: LifeCycle, steps: Steps, disk: DiskSpace, erasure_waits: Callable[[float], bool]
+        self,
+        node: NodeContext,
+        life_cycle: LifeCycle,
+        steps: Steps,
+        disk: DiskSpace,
+        erasure_waits: Callable[[float], bool],
     ) -> None:
         """`erasure_waits`: see `FilePurger.waits_for_scans_of`."""
         self._node = node
-        self._life = life
+        self._life_cycle = life_cycle
         self._steps = steps
         self._disk = disk
         self._erasure_waits = erasure_waits
@@ -83,7 +88,7 @@ class CutKeeper:
     def check(self) -> None:
         """Drop the cuts that must not stay. Called several times a second."""
         for name, lease in list(self._leases.items()):
-            if lease.replica is not self._life.replica:
+            if lease.replica is not self._life_cycle.replica:
                 del self._leases[name]  # its engine has closed the rows
             elif why := self._why_to_drop(lease):
                 logger.warning("%s drops the cut of a backup: %s", self._node.name, why)
@@ -95,7 +100,7 @@ class CutKeeper:
             return f"the backup was silent for {LEASE_S:.0f} s"
         if self._erasure_waits(lease.began_at):
             return "erasure has to remove its files"
-        disk, engine = self._disk, self._life.rocks
+        disk, engine = self._disk, self._life_cycle.rocks
         if engine is not None and (disk.warning or disk.full or disk.compaction_needs):
             room = 0 if disk.compaction_needs else max(0, disk.free_bytes - disk.reserve_bytes)
             if engine.space.pinned_bytes() > room:  # a nearly full disk must not rule out backups
@@ -107,7 +112,7 @@ class CutKeeper:
             raise Unavailable(f"it serves {MAX_CUTS} other backups")
 
     def _begin(self, replica: Replica, message: BeginCut) -> None:
-        engine, name, now = self._life.engine, message.cut, self._node.now()
+        engine, name, now = self._life_cycle.engine, message.cut, self._node.now()
         assert engine is not None
         if name in self._leases or replica.cuts.has_ended(name):
             return  # a repetition, or it was overtaken
@@ -115,7 +120,7 @@ class CutKeeper:
         if self._hold is not None:  # holds in a row would add up
             raise Unavailable("it takes part in the cut of another backup")
         self._steps.take(_save)
-        self._steps.require_life(replica)
+        self._steps.require_boot(replica)
         handover, sealed = replica.handover, self._sealed(replica)
         buckets = replica.core.owned | sealed
         groups = 0 if handover.growth is None else handover.growth.high

@@ -82,7 +82,7 @@ class DataFolder:
             engine.commit()
             engine.sync()
         except Exception:
-            engine.abandon()  # otherwise its lock would block every later life
+            engine.abandon()  # otherwise its lock would block every later boot
             raise
         return engine
 

@@ -27,12 +27,12 @@ class DiskMonitor:
     """The monitor of one node, which calls `measure` and `fail_stalled_writes` every tenth of a second."""
 
     def __init__(
-        self, node: NodeContext, life: LifeCycle, steps: Steps, space: DiskSpace, former: FormerDatabases
+        self, node: NodeContext, life_cycle: LifeCycle, steps: Steps, space: DiskSpace, former: FormerDatabases
     ) -> None:
         self.space = space
         self.stalls = StallDetector(node.transport, node.now)
         self._node = node
-        self._life = life
+        self._life_cycle = life_cycle
         self._steps = steps
         self._former = former
         self._is_unmeasured = False  # whether the last attempt to read the free space failed
@@ -48,7 +48,7 @@ class DiskMonitor:
         try:
             self.space.measure()
         except FileNotFoundError:
-            self._life.end_without_folder()
+            self._life_cycle.end_without_folder()
         except OSError as error:
             if not self._is_unmeasured:  # this runs many times a second
                 logger.warning(
@@ -58,12 +58,12 @@ class DiskMonitor:
         else:
             self._is_unmeasured = False
             self._node.counters.set("disk_free_bytes", self.space.free_bytes)
-        if self._life.replica is not None:
-            self._life.replica.core.kept.lacks_room = self.space.full or self.space.is_near_reserve
-        if self._life.rejoining is not None and self._life.replica is not None:
+        if self._life_cycle.replica is not None:
+            self._life_cycle.replica.core.kept.lacks_room = self.space.full or self.space.is_near_reserve
+        if self._life_cycle.rejoining is not None and self._life_cycle.replica is not None:
             self._former.check_room()
-        if self.space.full != was_full and self._life.replica is not None:
-            self._life.replica.greet_at_once()
+        if self.space.full != was_full and self._life_cycle.replica is not None:
+            self._life_cycle.replica.greet_at_once()
             self._steps.schedule_end()
 
     def why_stalled(self) -> str:
@@ -79,7 +79,7 @@ class DiskMonitor:
 
     def fail_stalled_writes(self) -> None:
         """Fail the waiting writes when this replica makes no progress, so that they can go to the next replica."""
-        since, replica = self._node.pending.oldest_write(), self._life.replica
+        since, replica = self._node.pending.oldest_write(), self._life_cycle.replica
         if replica is None:
             return
         waiting = since is not None and since < self._node.now() - PATIENCE_S / 4
@@ -101,7 +101,7 @@ class DiskMonitor:
 
     async def space_used(self, _: AskSpace) -> SpaceUsed:
         """Measure the node's folder, in a thread; it has a few files for each GB. Raises Unavailable."""
-        folder, replica = self._node.identity.folder, self._life.replica
+        folder, replica = self._node.identity.folder, self._life_cycle.replica
         is_scarce = self.space.is_scarce
         try:
             hard_links = [folder / CHECKPOINT_FOLDER]

@@ -101,11 +101,11 @@ class DiskSpace:
 
     def note_peer(self, batch: PeerBatch, now: float) -> None:
         """Record a peer's report whether its disk is full."""
-        self._heard_at[batch.life[0]] = now
+        self._heard_at[batch.boot_id[0]] = now
         if batch.full:
-            self._full_peers[batch.life[0]] = now, batch.critical
+            self._full_peers[batch.boot_id[0]] = now, batch.critical
         else:
-            self._full_peers.pop(batch.life[0], None)
+            self._full_peers.pop(batch.boot_id[0], None)
 
     def refused_timelines(self, message: Write, replicas: int, now: float) -> Set[bytes]:
         """Return the timelines whose requests must wait for space. Raises Unavailable if all of them must.

@@ -40,9 +40,11 @@ BUSY_PIECE_BYTES = 1 << 20  # a client's request may wait while the event loop s
 class FileDonor:
     """The checkpoints of one node. All methods are called on its event loop."""
 
-    def __init__(self, node: NodeContext, life: LifeCycle, steps: Steps, disk: DiskSpace, files: EngineFiles) -> None:
+    def __init__(
+        self, node: NodeContext, life_cycle: LifeCycle, steps: Steps, disk: DiskSpace, files: EngineFiles
+    ) -> None:
         self._node = node
-        self._life = life
+        self._life_cycle = life_cycle
         self._steps = steps
         self._disk = disk
         self._files = files
@@ -98,7 +100,7 @@ class FileDonor:
             return "its disk is nearly full"
         if self._node.topology.restoring is not None:
             return "the cluster is being restored"
-        if (replica := self._life.replica) is None:
+        if (replica := self._life_cycle.replica) is None:
             return "its database is closed"
         moves = replica.handover
         if (moves.growth is not None and not moves.growth.done) or moves.missing or moves.has_moved_rows:
@@ -110,7 +112,7 @@ class FileDonor:
             return self._listed  # it has taken longer than the learner has waited
         await self._remove()
         self._disk.measure()  # the last checkpoint may have been what filled it
-        node, replica, engine = self._node, self._life.replica, self._life.engine
+        node, replica, engine = self._node, self._life_cycle.replica, self._life_cycle.engine
         if replica is None or engine is None or replica.state != VOTING:
             raise Unavailable(f"{node.name} does not vote")
         if reason := "it has little data" if engine.size_bytes() < least_bytes else self._why_unfit():
@@ -123,7 +125,7 @@ class FileDonor:
         if step(lambda r: r.handover.version) != placed or self._why_unfit():
             raise Unavailable(f"the state of {node.name} has changed meanwhile")
         self._made += 1
-        listed.checkpoint = f"{replica.core.life} {self._made}"
+        listed.checkpoint = f"{replica.core.boot_id} {self._made}"
         listed.donor, listed.incarnation, listed.placed = node.number, node.identity.incarnation, placed
         listed.cluster_version = node.topology.cluster_version
         self._listed, self._is_used, self._asked_at = listed, False, node.now()

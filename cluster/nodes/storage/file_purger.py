@@ -55,7 +55,7 @@ class FilePurger:
     def __init__(
         self,
         node: NodeContext,
-        life: LifeCycle,
+        life_cycle: LifeCycle,
         steps: Steps,
         disk: DiskSpace,
         wall_us: Callable[[], int],
@@ -63,7 +63,7 @@ class FilePurger:
         drop_checkpoint: Callable[[], Awaitable[None]] | None,
     ) -> None:
         self._node = node
-        self._life = life
+        self._life_cycle = life_cycle
         self._steps = steps
         self._disk = disk
         self._wall_us = wall_us
@@ -71,7 +71,7 @@ class FilePurger:
         self._every_s = erase_within_s / ROUNDS
         # Even while the rounds are blocked, as by a rebalancing, sweeps remove what the replica has deleted.
         self._compactions: Compactions = Compactions(
-            node, life, disk, wall_us, 2 * self._every_s, lambda: self._files.is_asked_for, drop_checkpoint
+            node, life_cycle, disk, wall_us, 2 * self._every_s, lambda: self._files.is_asked_for, drop_checkpoint
         )
         self._files: TicketedRounds = TicketedRounds(self._purge)
         self._rows: TicketedRounds = TicketedRounds(lambda: self._purge_rows(self._rows))  # for peers
@@ -83,7 +83,7 @@ class FilePurger:
         self._grace_ends = math.inf
 
     def start(self) -> None:
-        """Begin the background work, once the first life has begun or failed."""
+        """Begin the background work, once the first boot has begun or failed."""
         space = self._compactions.space
         swept_us = space.ledger.swept_us if space is not None else 0
         age_s = abs(self._wall_us() - swept_us) / 1e6 if swept_us else 0.0
@@ -111,8 +111,8 @@ class FilePurger:
             purged.lacks_bytes = self._disk.lacks_bytes(to_compact=self._compactions.shortages > self._shortages)
         if isinstance(message, Purge) and purged.done:
             purged.kept_files = self._kept_files()
-        elif self._life.replica is not None:
-            purged.has_losses = bool(self._life.replica.core.quarantine.lost)
+        elif self._life_cycle.replica is not None:
+            purged.has_losses = bool(self._life_cycle.replica.core.quarantine.lost)
         return purged
 
     def _kept_files(self) -> list[str]:
@@ -168,9 +168,9 @@ class FilePurger:
             script = catch_up(self._steps.of(replica), self._node.now, peer, name, must_complete=True)
             await drive(script, self._node.transport)
         await self._purge_rows(self._files)
-        self._steps.require_life(replica)
-        await self._life.remove_old_engines()
-        if self._life.keeps_old_engines:
+        self._steps.require_boot(replica)
+        await self._life_cycle.remove_old_engines()
+        if self._life_cycle.keeps_old_engines:
             raise Unavailable("the removal of its database from before a loss of data, which fails: see its log")
         self._remove_healed_files(replica)
         until_us = min(began_us, replica.purges.oldest_kept_us or began_us)
@@ -180,19 +180,19 @@ class FilePurger:
         self._deadline = began + self._within_s - _seconds(until_us, began_us)
 
     def _remove_healed_files(self, replica: Replica) -> None:
-        """Remove what an earlier incarnation had set aside: the rejoin has healed it, and began no further life."""
-        self._steps.require_life(replica)
+        """Remove what an earlier incarnation had set aside: the rejoin has healed it, and began no further boot."""
+        self._steps.require_boot(replica)
         if self._compactions.space is not None:
             with self._node.identity.entered() as folder:
                 remove_waiting_files(folder)
 
     def _replica(self) -> Replica:
         """Return the replica. Raises Unavailable while it can't purge, with what it waits for."""
-        replica = self._life.replica
-        if self._life.rejoining is not None:
+        replica = self._life_cycle.replica
+        if self._life_cycle.rejoining is not None:
             raise Unavailable("the end of its rejoin")
-        if replica is None or not self._life.votes_allowed or replica.state != VOTING:
-            raise Unavailable(f"its start ({self._life.failed if replica is None else 'it is joining'})")
+        if replica is None or not self._life_cycle.votes_allowed or replica.state != VOTING:
+            raise Unavailable(f"its start ({self._life_cycle.failed if replica is None else 'it is joining'})")
         rebalancing, quarantine = replica.handover.growth, replica.core.quarantine
         # Until then, two groups have rows of a bucket, and only one of them learns of deletions.
         if rebalancing is not None and (not rebalancing.done or replica.handover.missing):
@@ -206,7 +206,7 @@ class FilePurger:
     def _ask_peers(self, replica: Replica) -> Script[list[int]]:
         """Have enough peers for a majority purge their rows. Return these peers. Raises Unavailable."""
         self._attempts += 1
-        peers, request = self._node.peers(), PurgeRows(f"{replica.core.life} {self._attempts}".encode())
+        peers, request = self._node.peers(), PurgeRows(f"{replica.core.boot_id} {self._attempts}".encode())
         needed, pause_s = majority_of(len(peers) + 1) - 1, POLL_S
         while needed:
             answers, _ = yield from Query(request, Purged, Patience(CALL_S)).ask_all(peers.values())
@@ -236,13 +236,13 @@ class FilePurger:
             self._replica()
 
     async def _sweep(self, replica: Replica, began_us: int) -> None:
-        step, engine = self._steps.of(replica), self._life.engine
+        step, engine = self._steps.of(replica), self._life_cycle.engine
         step(lambda r: r.core.engine.commit())
         if engine is None or self._compactions.space is None:
             return
         # Durable first: a sweep resumes after a crash, and then reports these deletions as erased.
         await self._node.flusher.after(engine.sync)
-        self._steps.require_life(replica)
+        self._steps.require_boot(replica)
         is_done = self._compactions.ask_for_sweep(began_us)
         self._shortages = self._compactions.shortages
         try:

@@ -16,7 +16,7 @@ LONGEST_WAIT_S = 60.0
 
 
 class JournalWaits:
-    """The waiting requests of one node. Those of a life that has ended wait for their time-out: peers wake them."""
+    """The waiting requests of one node. Those of a boot that has ended wait for their time-out: peers wake them."""
 
     def __init__(self, name: str) -> None:
         self._name = name

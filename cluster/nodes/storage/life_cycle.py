@@ -1,7 +1,7 @@
-"""Life cycle of a storage node: how its lives begin and end, and how it recovers when its data is lost.
+"""Life cycle of a storage node: how its boots begin and end, and how it recovers when its data is lost.
 
-A life is an open engine and the in-memory replica on top of it. A disk failure or a violated invariant ends it, and the
-next life begins from the durable state. A node that has lost its data begins a new incarnation instead and copies the
+A boot is an open engine and the in-memory replica on top of it. A disk failure or a violated invariant ends it, and the
+next boot begins from the durable state. A node that has lost its data begins a new incarnation instead and copies the
 data from its peers (`rejoin/`). `life_states.py` names the states in between.
 
 Data that looks damaged is not given up at once: what could not be read is read again for some seconds. Then a bad block
@@ -62,7 +62,7 @@ class Cuts(Protocol):
 
 @dataclass(slots=True)
 class _Damage:
-    """What keeps a life from beginning. `rows`: those to read again. `table`: the file, if it can be cut out."""
+    """What keeps a boot from beginning. `rows`: those to read again. `table`: the file, if it can be cut out."""
 
     since: float = math.inf
     rows: Rows | None = None
@@ -79,9 +79,9 @@ class _Damage:
 
 
 class LifeCycle:
-    """The successive lives of one node. All methods are called on its event loop.
+    """The successive boots of one node. All methods are called on its event loop.
 
-    `replica`, `engine`: of the current life, None between two lives. `failed`: why there is no life, otherwise empty.
+    `replica`, `engine`: of the current boot, None between two boots. `failed`: why there is no boot, otherwise empty.
     `votes_allowed`: whether the replica may respond, because its folder is known as formatted.
     """
 
@@ -94,14 +94,14 @@ class LifeCycle:
         rejoiner: Rejoiner,
         cuts: Cuts,
     ) -> None:
-        """`make_replica`: creates the replica over an open engine. `began`: called when a further life has begun."""
+        """`make_replica`: creates the replica over an open engine. `began`: called when a further boot has begun."""
         self.state = LifeState.NEW
         self.replica: Replica | None = None
         self.engine: DurableEngine | None = None
         self.failed = "not started"
         self.votes_allowed = False
         self.step_of: Callable[[Replica], ReplicaStep]
-        """Returns a function that runs work on one life of the replica, as a step. Set by `Steps`."""
+        """Returns a function that runs work on one boot of the replica, as a step. Set by `Steps`."""
         self._node = node
         self._identity = node.identity
         self._data_folder = data_folder
@@ -112,17 +112,17 @@ class LifeCycle:
 
     @property
     def rocks(self) -> RocksEngine | None:
-        """The engine of the current life, if it is RocksDB. Only that one has files to compact, scrub and measure."""
+        """The engine of the current boot, if it is RocksDB. Only that one has files to compact, scrub and measure."""
         return _as_rocks(self.engine)
 
     @property
     def is_mending(self) -> bool:
-        """Whether there is no life only until a bad block is cut out, or what was relearned takes effect."""
+        """Whether there is no boot only until a bad block is cut out, or what was relearned takes effect."""
         return self.state in (LifeState.CUTTING, LifeState.RENEWING)
 
     @property
     def rejoining(self) -> RejoinProgress | None:
-        """The progress of copying lost data, over any number of lives; None if nothing was lost."""
+        """The progress of copying lost data, over any number of boots; None if nothing was lost."""
         return self._rejoiner.progress
 
     def require_replica(self) -> Replica:
@@ -140,16 +140,16 @@ class LifeCycle:
         return replica
 
     def _enter(self, state: LifeState, failed: str = "") -> None:
-        """Make a transition. `failed`: why the new state has no life."""
+        """Make a transition. `failed`: why the new state has no boot."""
         assert self.state.may_become(state), f"{self.state.name} can't become {state.name}"
-        assert state.has_life == (self.replica is not None), f"{state.name} with the replica {self.replica}"
+        assert state.has_boot == (self.replica is not None), f"{state.name} with the replica {self.replica}"
         self.state = state
         self.failed = failed
 
     def _state_after(self, error: Exception) -> LifeState:
         return LifeState.CUTTING if self._cuts.table_to_cut(error) else LifeState.REOPENING
 
-    # ------------------------------------------------------------ a life
+    # ------------------------------------------------------------ a boot
 
     def start(self) -> None:
         """Open the engine, or begin to rejoin if the data is lost.
@@ -171,7 +171,7 @@ class LifeCycle:
             self._node.tasks.spawn(former_databases.TASK, self.remove_old_engines())  # a crash may have prevented it
 
     async def stop(self) -> None:
-        """End the last life, after writing all its state to disk as far as possible."""
+        """End the last boot, after writing all its state to disk as far as possible."""
         replica = self.replica
         self.replica = None
         self._enter(LifeState.STOPPED, "stopped")
@@ -192,12 +192,12 @@ class LifeCycle:
             self.engine = None
 
     def end_after_error(self, error: Exception) -> None:
-        """End this life after a failure of the disk or the core, and begin the next one.
+        """End this boot after a failure of the disk or the core, and begin the next one.
 
         After such a failure, nothing in memory can be trusted.
         """
-        if not self.state.has_life:
-            return  # the error has followed from the end of the life
+        if not self.state.has_boot:
+            return  # the error has followed from the end of the boot
         expected = isinstance(error, EngineFailed)
         logger.error(
             # As text: the traceback of an error may hold an iterator, which keeps the lock of the closed database.
@@ -211,7 +211,7 @@ class LifeCycle:
         self._node.tasks.spawn("reopen", self._reopen(engine, error))
 
     async def renew(self, replica: Replica) -> None:
-        """End the life of this replica with all its state on disk, and begin the next, which has lost less."""
+        """End the boot of this replica with all its state on disk, and begin the next, which has lost less."""
         if self.replica is not replica or (engine := self.engine) is None:
             return
         try:
@@ -226,12 +226,12 @@ class LifeCycle:
             self._node.tasks.spawn("reopen", self._reopen(ended, None))
 
     def check_folder(self) -> None:
-        """End this life if its files are no longer at their path."""
+        """End this boot if its files are no longer at their path."""
         if _is_misplaced(self.engine):
             self.end_without_folder()
 
     def end_without_folder(self) -> None:
-        """End this life, since its folder is gone: the engine would go on writing to files that no start finds."""
+        """End this boot, since its folder is gone: the engine would go on writing to files that no start finds."""
         if self.replica is not None:
             self.end_after_error(EngineFailed(self._folder_is_gone()))
 
@@ -246,12 +246,12 @@ class LifeCycle:
         )
 
     def rejoin_if_fenced(self) -> None:
-        """Rejoin as a learner if the peers have recorded a later life than this one."""
+        """Rejoin as a learner if the peers have recorded a later boot than this one."""
         if self.replica is not None and self.replica.state == FENCED and self._may_rejoin:
             self._declare_data_lost(self.replica.reason)
 
     def _open(self, doubtful: Rows | None = None) -> None:
-        """Open the engine and begin a life. `doubtful`: rows that must be readable, otherwise it raises."""
+        """Open the engine and begin a boot. `doubtful`: rows that must be readable, otherwise it raises."""
         state = LifeState.LEARNING if self._identity.learning else LifeState.OPEN
         assert self.state.may_become(state) and self.engine is None, f"No life begins in {self.state.name}"
         engine = self._data_folder.open()
@@ -262,7 +262,7 @@ class LifeCycle:
             self._cuts.prepare(engine)
             replica = self._make_replica(engine)
         except Exception:
-            engine.abandon()  # otherwise its lock would block every later life
+            engine.abandon()  # otherwise its lock would block every later boot
             raise
         self.engine = engine
         self.replica = replica
@@ -270,10 +270,10 @@ class LifeCycle:
         if state is LifeState.LEARNING:
             self._node.tasks.spawn("rejoin", self._learn(replica))
         else:
-            self._rejoiner.progress = None  # the last life may have ended while it recorded the end of its rejoin
+            self._rejoiner.progress = None  # the last boot may have ended while it recorded the end of its rejoin
 
     def _end(self, state: LifeState, reason: str) -> DurableEngine | None:
-        """End any life and fail all pending requests. Return the engine, which the caller has to abandon."""
+        """End any boot and fail all pending requests. Return the engine, which the caller has to abandon."""
         self.replica = None
         self._enter(state, reason)
         self._node.pending.fail_all(f"{self._node.name}: {reason}")
@@ -287,14 +287,14 @@ class LifeCycle:
         try:
             # In the flusher's thread, so that a flush in progress ends before the engine closes.
             await self._node.flusher.after(engine.abandon)
-        except Exception as error:  # must not keep the next life from beginning
+        except Exception as error:  # must not keep the next boot from beginning
             logger.warning("%s failed to close its database before reopening it: %s", self._node.name, str(error))
 
     async def _reopen(self, ended: DurableEngine | None, why: Exception | None) -> None:
-        """Begin the next life from the durable state, with retries for as long as the disk fails.
+        """Begin the next boot from the durable state, with retries for as long as the disk fails.
 
-        Data that stays damaged is cut out or given up. `ended`: engine of the life that has ended, None if it never
-        began; `why`: the error, if any, that ended the life or kept it from beginning.
+        Data that stays damaged is cut out or given up. `ended`: engine of the boot that has ended, None if it never
+        began; `why`: the error, if any, that ended the boot or kept it from beginning.
         """
         damage = _Damage()
         pause_s = 0.0 if why is None else REOPEN_S
@@ -309,16 +309,16 @@ class LifeCycle:
         finally:
             await self._abandon(ended)
         must_begin = ended is not None
-        while not self.state.has_life:
+        while not self.state.has_boot:
             await asyncio.sleep(pause_s)
-            if self.state is LifeState.STOPPED:  # the life has ended while the node was stopping
+            if self.state is LifeState.STOPPED:  # the boot has ended while the node was stopping
                 return
             uncut_table = ""
             try:
                 if damage.table and damage.has_stayed(self._node.now()) and not await self._cut_out(damage):
                     uncut_table = damage.table
                 if must_begin:
-                    await asyncio.to_thread(self._identity.begin_life)
+                    await asyncio.to_thread(self._identity.begin_boot)
                     must_begin = False
                 self._open(damage.rows)
             except (Corrupt, EngineDamaged) as error:
@@ -397,12 +397,12 @@ class LifeCycle:
             if self.replica is replica:
                 self._enter(LifeState.OPEN)
             if replica.learning.lost:
-                await self.renew(replica)  # only a life that begins with the record abstains for what is in it
+                await self.renew(replica)  # only a boot that begins with the record abstains for what is in it
             else:
                 step(lambda r: r.begin_voting())
         except Exception as error:  # of any kind: a learner that gave up would never vote again
             if self.replica is replica:
-                self.end_after_error(error)  # the next life resumes where this one stopped
+                self.end_after_error(error)  # the next boot resumes where this one stopped
             return
         self._rejoiner.note_end()
         await self.remove_old_engines()

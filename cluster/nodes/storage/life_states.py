@@ -3,11 +3,11 @@
 | state | the node | until |
 |---|---|---|
 | `NEW` | has not opened its data yet | its start |
-| `OPEN` | has a life: an open engine with a replica on top | an error, or it has relearned timelines |
-| `LEARNING` | has a life that copies lost data from its peers, and does not vote | the copy is complete and durable |
-| `RENEWING` | has ended a life in good order, since the next one will have lost less | that begins, at once |
-| `CUTTING` | has met a bad block, and waits to read it again or cuts it out | the next life begins |
-| `REOPENING` | has met any other error, and retries | the next life begins, or it gives up its data |
+| `OPEN` | has a boot: an open engine with a replica on top | an error, or it has relearned timelines |
+| `LEARNING` | has a boot that copies lost data from its peers, and does not vote | the copy is complete and durable |
+| `RENEWING` | has ended a boot in good order, since the next one will have lost less | that begins, at once |
+| `CUTTING` | has met a bad block, and waits to read it again or cuts it out | the next boot begins |
+| `REOPENING` | has met any other error, and retries | the next boot begins, or it gives up its data |
 | `AWAITING_PEERS` | has given up its data, and prepares a new incarnation | all peers vote, and any files are copied |
 | `STOPPED` | has closed its data for good | |
 """
@@ -30,7 +30,7 @@ class LifeState(Enum):
     STOPPED = auto()
 
     @property
-    def has_life(self) -> bool:
+    def has_boot(self) -> bool:
         """Whether the node has a replica."""
         return self in (LifeState.OPEN, LifeState.LEARNING)
 

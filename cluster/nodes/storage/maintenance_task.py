@@ -22,7 +22,7 @@ class MaintenanceTask:
     def __init__(
         self,
         node: NodeContext,
-        life: LifeCycle,
+        life_cycle: LifeCycle,
         steps: Steps,
         disk: DiskSpace,
         restore_gate: RestoreGate,
@@ -31,7 +31,7 @@ class MaintenanceTask:
         hold_checks: HoldChecks,
     ) -> None:
         self._node = node
-        self._life = life
+        self._life_cycle = life_cycle
         self._steps = steps
         self._disk = disk
         self._restore_gate = restore_gate
@@ -44,16 +44,16 @@ class MaintenanceTask:
         """Run the replica's maintenance for a slice of a millisecond or two. Return the pause until the next."""
         async with self._node.background.slice():
             has_more = self._slice()
-        if self._life.replica is not None:
-            self._hold_checks.begin(self._life.replica.old_receipts)
-            await self._prefetcher.after_slice(self._life.replica)
+        if self._life_cycle.replica is not None:
+            self._hold_checks.begin(self._life_cycle.replica.old_receipts)
+            await self._prefetcher.after_slice(self._life_cycle.replica)
         return 0.0 if has_more else POLL_S
 
     def _slice(self) -> bool:
         """Do one slice. Return whether there is more."""
-        replica, engine = self._life.replica, self._life.engine
+        replica, engine = self._life_cycle.replica, self._life_cycle.engine
         held_up = self._disk.stops_maintenance or self._restore_gate.closed  # data under restore must not change
-        if replica is None or engine is None or not self._life.votes_allowed or held_up:
+        if replica is None or engine is None or not self._life_cycle.votes_allowed or held_up:
             return False
         more, ends = False, self._node.now() + SLICE_S
         self._prefetcher.before_slice(replica)
@@ -65,6 +65,6 @@ class MaintenanceTask:
             self._announcer.check(replica.core)
             engine.commit()  # here its time counts as that of background work
         except Exception as error:
-            self._life.end_after_error(error)
+            self._life_cycle.end_after_error(error)
         self._steps.schedule_end()
         return more

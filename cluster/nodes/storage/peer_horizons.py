@@ -32,9 +32,9 @@ _IDLE_S = 3_600.0
 class PeerHorizons:
     """The background task, and the writes that wait for its first answer."""
 
-    def __init__(self, node: NodeContext, life: LifeCycle) -> None:
+    def __init__(self, node: NodeContext, life_cycle: LifeCycle) -> None:
         self._node = node
-        self._life = life
+        self._life_cycle = life_cycle
         self._wake = asyncio.Event()
         self._is_outdated = False  # the answer that is under way may be from before the latest change
         self._timeout = GrowingTimeout(_ASK_TIMEOUT_S, _LONGEST_TIMEOUT_S)
@@ -45,7 +45,7 @@ class PeerHorizons:
         self._node.tasks.repeat("horizons", self._compare, wake=self._wake)
 
     def note_change(self) -> None:
-        """To be called for a new life of the replica, and for a new topology."""
+        """To be called for a new boot of the replica, and for a new topology."""
         self._is_outdated = True
         self._wake.set()
 
@@ -80,9 +80,9 @@ class PeerHorizons:
         """Return the pause until the next attempt."""
         self._wake.clear()
         self._is_outdated = False
-        if self._life.replica is None:
+        if self._life_cycle.replica is None:
             return _AGAIN_S
-        expired = self._life.replica.intake.expired
+        expired = self._life_cycle.replica.intake.expired
         if not expired.needs_peer:
             return _IDLE_S
         began = self._node.now()

@@ -25,7 +25,7 @@ class RestoreGate:
         self._name = name
 
     def update(self, topology: Topology, replica: Replica | None) -> None:
-        """Update `closed` for a changed topology or a new life of the replica."""
+        """Update `closed` for a changed topology or a new boot of the replica."""
         restoring = topology.restoring
         if restoring is not None:
             self.closed = "the cluster is being restored from a backup (`timetier restore`)"

@@ -1,6 +1,6 @@
 """The storage node as a service: creates its parts, starts and stops them, and dispatches messages to them.
 
-It has one event loop, one replica, and threads that flush and prefetch. `life_cycle.py` begins and ends the lives of
+It has one event loop, one replica, and threads that flush and prefetch. `life_cycle.py` begins and ends the boots of
 the replica, `handlers/` admits the messages that arrive, `steps.py` passes them to the replica and sends its output.
 """
 
@@ -28,12 +28,12 @@ from ...model.config import defaults
 from ...model.config.budget import IDS_PER_TIMELINE
 from ...model.messages import (
     ApplyRebalancing,
+    AskBootIds,
     AskCheckpoint,
     AskCheckpointPiece,
     AskClock,
     AskCompactionTurn,
     AskFolderStamp,
-    AskLives,
     AskLosses,
     AskPieces,
     AskReads,
@@ -153,7 +153,7 @@ class Handling(NamedTuple):
 class StorageService:
     """One storage replica, independent of its process; see `service.Service`.
 
-    It responds with `Unavailable` until `allow_votes` was called, until a peer has confirmed its life, and while its
+    It responds with `Unavailable` until `allow_votes` was called, until a peer has confirmed its boot, and while its
     disk fails; `status()` reports which of these applies.
     """
 
@@ -233,36 +233,40 @@ class StorageService:
         file_copy = None if files is None else FileCopy(node, data_folder, files, self._disk, self._wall_us)
         self._rejoiner = Rejoiner(node, data_folder, file_copy, self._disk, lambda state: self._placement.apply(state))
         bad_blocks = BadBlocks(node, data_folder, backend.cut_out, self._wall_us)
-        self._life = LifeCycle(node, data_folder, self._make_replica, self._life_began, self._rejoiner, bad_blocks)
-        self._clock_monitor = ClockMonitor(self._clock, node, self._life)
-        self._peer_horizons = PeerHorizons(node, self._life)
+        self._life_cycle = LifeCycle(
+            node, data_folder, self._make_replica, self._boot_began, self._rejoiner, bad_blocks
+        )
+        self._clock_monitor = ClockMonitor(self._clock, node, self._life_cycle)
+        self._peer_horizons = PeerHorizons(node, self._life_cycle)
         self._create_workers(erase_within_s, files)
         self._handling = self._handling_by_kind()
 
     def _create_workers(self, erase_within_s: float, files: EngineFiles | None) -> None:
-        """Create the parts that work on whichever life of the replica is the current one."""
-        node, life = self._node, self._life
-        self._steps = Steps(node, life, lambda *read: self._count_reads.begin(*read))
-        self.disk_monitor = DiskMonitor(node, life, self._steps, self._disk, self._rejoiner.former)
+        """Create the parts that work on whichever boot of the replica is the current one."""
+        node, life_cycle = self._node, self._life_cycle
+        self._steps = Steps(node, life_cycle, lambda *read: self._count_reads.begin(*read))
+        self.disk_monitor = DiskMonitor(node, life_cycle, self._steps, self._disk, self._rejoiner.former)
         self._count_reads: CountReads = CountReads(node, self._steps, self._reader)
-        self._prefetcher = Prefetcher(node, life, self._begin_now)
-        self._anti_entropy = AntiEntropy(node, life, self._steps)
-        self._placement: BucketPlacement = BucketPlacement(node, self.group, self._steps, life)
-        self._copy_check = CopyCheck(node, life, self._steps)
-        self._donor = None if files is None else FileDonor(node, life, self._steps, self._disk, files)
+        self._prefetcher = Prefetcher(node, life_cycle, self._begin_now)
+        self._anti_entropy = AntiEntropy(node, life_cycle, self._steps)
+        self._placement: BucketPlacement = BucketPlacement(node, self.group, self._steps, life_cycle)
+        self._copy_check = CopyCheck(node, life_cycle, self._steps)
+        self._donor = None if files is None else FileDonor(node, life_cycle, self._steps, self._disk, files)
         drop_checkpoint = None if self._donor is None else self._donor.drop
-        self._purger = FilePurger(node, life, self._steps, self._disk, self._wall_us, erase_within_s, drop_checkpoint)
-        self._cuts = CutKeeper(node, life, self._steps, self._disk, self._purger.waits_for_scans_of)
-        self._capacity = Capacity(node, life, self._steps)
-        self._scrubber = Scrubber(node, life, self._disk, self._wall_us)
-        self._relearner = Relearner(node, life, self._steps)
+        self._purger = FilePurger(
+            node, life_cycle, self._steps, self._disk, self._wall_us, erase_within_s, drop_checkpoint
+        )
+        self._cuts = CutKeeper(node, life_cycle, self._steps, self._disk, self._purger.waits_for_scans_of)
+        self._capacity = Capacity(node, life_cycle, self._steps)
+        self._scrubber = Scrubber(node, life_cycle, self._disk, self._wall_us)
+        self._relearner = Relearner(node, life_cycle, self._steps)
         holds = HoldChecks(node, self._wall_us)
         self._maintenance = MaintenanceTask(
-            node, life, self._steps, self._disk, self._restore_gate, self._prefetcher, self._clock_monitor, holds
+            node, life_cycle, self._steps, self._disk, self._restore_gate, self._prefetcher, self._clock_monitor, holds
         )
         self._status = StatusReport(
             node,
-            life,
+            life_cycle,
             self.disk_monitor,
             self._restore_gate,
             self._quarantine,
@@ -280,10 +284,10 @@ class StorageService:
 
     def _handling_by_kind(self) -> dict[type[Message], Handling]:
         """Create the handlers, and return those of all messages. What the replica answers by itself is in `QUERIES`."""
-        node, life, steps, gate = self._node, self._life, self._steps, self._restore_gate
-        self._queries = queries = QueryHandlers(node, life, steps, self._prefetcher, self._reader)
-        writes = WriteHandlers(node, life, steps, self.disk_monitor, self._peer_horizons, gate)
-        peers = PeerHandlers(node, life, steps, self.disk_monitor, self._clock)
+        node, life_cycle, steps, gate = self._node, self._life_cycle, self._steps, self._restore_gate
+        self._queries = queries = QueryHandlers(node, life_cycle, steps, self._prefetcher, self._reader)
+        writes = WriteHandlers(node, life_cycle, steps, self.disk_monitor, self._peer_horizons, gate)
+        peers = PeerHandlers(node, life_cycle, steps, self.disk_monitor, self._clock)
         of_replica = {
             kind: Handling(queries.query, in_restore=query.in_restore, priority=query.priority)
             if query.slices is None
@@ -304,7 +308,7 @@ class StorageService:
             AwaitTableChanges: Handling(answer=queries.await_changes, in_restore=True),
             # peers
             PeerBatch: Handling(peers.take_batch, in_restore=True),
-            AskLives: Handling(answer=peers.lives, in_restore=True),
+            AskBootIds: Handling(answer=peers.boot_ids, in_restore=True),
             Ping: Handling(answer=peers.pong, in_restore=True),
             **dict.fromkeys(
                 (AskCheckpoint, AskCheckpointPiece, ReleaseCheckpoint),
@@ -316,10 +320,14 @@ class StorageService:
             Restore: Handling(writes.restore, in_restore=True),
             RestoreWrite: Handling(writes.write_of_restore, in_restore=True),
             **dict.fromkeys((PrepareCut, BeginCut, ResumeFlushes, RenewCut, EndCut), Handling(self._cut)),
-            PauseTables: Handling(answer=lambda m: writes.paused.answer(life.require_replica(), m), in_restore=True),
+            PauseTables: Handling(
+                answer=lambda m: writes.paused.answer(life_cycle.require_replica(), m), in_restore=True
+            ),
             AskSurvivor: Handling(answer=self._survivor),
-            AskLosses: Handling(answer=lambda m: self._relearner.answer(life.require_voter(), m)),
-            AskRestore: Handling(answer=lambda _: gate.facts(node.topology, life.require_voter()), in_restore=True),
+            AskLosses: Handling(answer=lambda m: self._relearner.answer(life_cycle.require_voter(), m)),
+            AskRestore: Handling(
+                answer=lambda _: gate.facts(node.topology, life_cycle.require_voter()), in_restore=True
+            ),
             **dict.fromkeys(
                 (Purge, PurgeRows, AskCompactionTurn), Handling(answer=self._purger.answer, in_restore=True)
             ),
@@ -338,8 +346,8 @@ class StorageService:
         Raises Corrupt when the data is damaged and can't be copied from peers, Unavailable when the disk fails.
         """
         await self._reader.start()
-        self._life.start()
-        self._restore_gate.update(self._node.topology, self._life.replica)
+        self._life_cycle.start()
+        self._restore_gate.update(self._node.topology, self._life_cycle.replica)
         self._node.tasks.repeat("maintenance", self._maintenance.run)
         self._node.tasks.repeat("monitor", self._monitor, backoff=Backoff(POLL_S, 1.0))
         self._anti_entropy.start()
@@ -357,7 +365,7 @@ class StorageService:
 
     def allow_votes(self) -> None:
         """Allow this replica to respond, because its folder is known as formatted."""
-        self._life.votes_allowed = True
+        self._life_cycle.votes_allowed = True
         self._steps.schedule_end()
 
     async def handle(self, message: Message) -> Message | None:
@@ -391,7 +399,7 @@ class StorageService:
         return begin(message, reply)
 
     def _has_to_wait(self, priority: Priority) -> bool:
-        replica = self._life.replica
+        replica = self._life_cycle.replica
         if replica is None or priority is _AT_ONCE:
             return False
         return priority is Priority.BACKGROUND or not replica.handover.is_sealed
@@ -399,11 +407,11 @@ class StorageService:
     def update(self, topology: Topology) -> None:
         self._node.routing = Routing(topology)
         self._placement.apply(topology.growth)
-        self._restore_gate.update(topology, self._life.replica)
+        self._restore_gate.update(topology, self._life_cycle.replica)
         self._reader.update(topology)
         self._clock_monitor.update(topology)
-        if self._life.replica is not None:
-            _apply_topology(self._life.replica, topology)
+        if self._life_cycle.replica is not None:
+            _apply_topology(self._life_cycle.replica, topology)
             self._peer_horizons.note_change()
 
     def status(self) -> StorageStatus:
@@ -412,7 +420,7 @@ class StorageService:
     @property
     def is_mending(self) -> bool:
         """Whether it is `failed` only for the time that a bad block takes."""
-        return self._life.is_mending
+        return self._life_cycle.is_mending
 
     async def save_time(self) -> None:
         """Store the expected time now, for a process that may end before its first maintenance."""
@@ -425,12 +433,12 @@ class StorageService:
         await self._reader.stop()
         self._prefetcher.stop()
         self._steps.stop()
-        await self._life.stop()
+        await self._life_cycle.stop()
         self._versions.remove()
         self._node.flusher.shutdown()
 
     async def _monitor(self) -> float:
-        self._life.check_folder()
+        self._life_cycle.check_folder()
         self.disk_monitor.measure()
         self._status.update_gauges()
         self._purger.adapt_to_free_space()
@@ -442,21 +450,21 @@ class StorageService:
     # ------------------------------------------------------------ messages that involve several parts
 
     async def _tell_clock(self, message: AskClock) -> Message:
-        self._life.require_voter()  # only then does it know the clock of a peer
+        self._life_cycle.require_voter()  # only then does it know the clock of a peer
         return await self._clock_monitor.answer(message)
 
     def _stamp_folder(self, _: AskFolderStamp) -> Message:
         return FolderStamp(self._folder_stamp(self._node.identity.folder))
 
     async def _survivor(self, _: AskSurvivor) -> Survivor:
-        replica = self._life.require_replica()
+        replica = self._life_cycle.require_replica()
         require_data(replica)
         handover, clock = replica.handover, await self._clock_monitor.answer(AskClock())
         is_damaged = bool(self._quarantine.lost)
-        return Survivor(replica.lives().votes, handover.growth, sorted(handover.missing), clock, is_damaged)
+        return Survivor(replica.boot_ids().votes, handover.growth, sorted(handover.missing), clock, is_damaged)
 
     async def _learn_consumed(self, message: ConsumedTables) -> Message:
-        self._life.require_replica()
+        self._life_cycle.require_replica()
         self._steps.take(lambda replica: replica.core.kept.learn(message))
         return await self._clock_monitor.answer(AskClock())
 
@@ -467,13 +475,13 @@ class StorageService:
 
     def _cut(self, message: CutMessage, reply: Reply) -> bool:
         self._steps.hurry_notices()
-        reply(self._cuts.answer(self._life.require_voter(), message))
+        reply(self._cuts.answer(self._life_cycle.require_voter(), message))
         return True
 
     # ------------------------------------------------------------ callbacks for the life cycle
 
     def _make_replica(self, engine: DurableEngine) -> Replica:
-        """Create the replica of a new life over its engine."""
+        """Create the replica of a new boot over its engine."""
         identity, topology = self._node.identity, self._node.topology
         owned = self._placement.buckets_at_start(engine)
         owner = owner_of(identity, topology.buckets, owned, topology.digest_seed)
@@ -483,7 +491,7 @@ class StorageService:
         replica = Replica(
             replica=self.number,
             replicas=topology.storage_replicas,
-            life=(self.number, identity.incarnation, identity.life_number),
+            boot_id=(self.number, identity.incarnation, identity.boot_number),
             buckets=topology.buckets,
             owned=owned,
             engine=engine,
@@ -505,10 +513,10 @@ class StorageService:
         self._placement.begin(replica)
         return replica
 
-    def _life_began(self) -> None:
+    def _boot_began(self) -> None:
         self._copy_check.resume()
         self._relearner.resume()
-        self._restore_gate.update(self._node.topology, self._life.replica)
+        self._restore_gate.update(self._node.topology, self._life_cycle.replica)
         self._steps.schedule_end()
 
 

@@ -63,9 +63,9 @@ class SharedFlush:
 
     def note_batch(self, batch: PeerBatch, now: float) -> None:
         """Record a peer's batch."""
-        if batch.calls and batch.life[0] in self._unsent:
+        if batch.calls and batch.boot_id[0] in self._unsent:
             for call in batch.calls:
-                self._note_piece(call, batch.life[0], now)
+                self._note_piece(call, batch.boot_id[0], now)
         elif not _UNANSWERED.issuperset(map(type, batch.messages)):
             self._is_needed = True
 

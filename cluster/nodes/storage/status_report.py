@@ -30,7 +30,7 @@ class StatusReport:
     """The parts that have something to report. It changes none of them."""
 
     node: NodeContext
-    life: LifeCycle
+    life_cycle: LifeCycle
     monitor: DiskMonitor
     restore_gate: RestoreGate
     quarantine: Quarantine
@@ -46,9 +46,9 @@ class StatusReport:
     placement: BucketPlacement
 
     def report(self) -> StorageStatus:
-        replica, engine, disk = self.life.replica, self.life.engine, self.monitor.space
-        state, reason = ("failed", self.life.failed) if replica is None else (replica.state, replica.reason)
-        if replica is not None and not self.life.votes_allowed:
+        replica, engine, disk = self.life_cycle.replica, self.life_cycle.engine, self.monitor.space
+        state, reason = ("failed", self.life_cycle.failed) if replica is None else (replica.state, replica.reason)
+        if replica is not None and not self.life_cycle.votes_allowed:
             state, reason = "joining", "waiting for the Router to record that the data folder is formatted"
         elif replica is not None and self.monitor.stalls.is_disk_hung and (stalled := self.monitor.why_stalled()):
             state, reason = STALLED, stalled
@@ -70,11 +70,11 @@ class StatusReport:
             "space": self.purger.status(),
             "tasks": self.node.tasks.status(),
         }
-        if self.life.rejoining is not None:
+        if self.life_cycle.rejoining is not None:
             figures["state"] = LEARNING
             lack = self.former.why_short_of_room()
-            figures["reason"] = lack or self.life.rejoining.reason or "copying lost data from its peers"
-            figures["rejoin"] = self.life.rejoining.status()
+            figures["reason"] = lack or self.life_cycle.rejoining.reason or "copying lost data from its peers"
+            figures["rejoin"] = self.life_cycle.rejoining.status()
         elif replica is not None and (check := self.copy_check.status(replica)):
             figures["copy_check"] = check
             if check["differing"]:
@@ -93,7 +93,7 @@ class StatusReport:
                 "followed_timelines": replica.watchers.followed,
                 "versions": replica.core.versions.status(self.versions.where),
                 "native": native_code.IN_USE,
-                "lives": {str(peer): list(life) for peer, life in replica.core.lives.items()},
+                "lives": {str(peer): list(boot_id) for peer, boot_id in replica.core.boot_ids.items()},
             }
             figures["quarantine"] += self.relearner.alarms(replica)
             figures["in_quarantine"] += self.relearner.subjects(replica)
@@ -107,7 +107,7 @@ class StatusReport:
         """Record the lengths of queues."""
         self.node.counters.set("quarantined", len(self.quarantine))
         self.node.counters.set("fsyncs_in_place", self.node.flusher.in_place)
-        replica = self.life.replica
+        replica = self.life_cycle.replica
         if replica is not None:
             self.node.counters.set("queued_requests", replica.proposer.answers.queued)
             self.node.counters.set("queued_bytes", replica.proposer.answers.queued_bytes)

@@ -34,15 +34,15 @@ class Steps:
     """The steps of one node. All methods are called on its event loop."""
 
     def __init__(
-        self, node: NodeContext, life: LifeCycle, read: Callable[[Replica, PendingCount, PartRead], None]
+        self, node: NodeContext, life_cycle: LifeCycle, read: Callable[[Replica, PendingCount, PartRead], None]
     ) -> None:
         """`read`: starts one of `Output.reads`."""
         self._node = node
-        self._life = life
+        self._life_cycle = life_cycle
         self.send_to_peer: Callable[[int, PeerBatch], None]
         """Sends a message to another replica, by its number. Set by `PeerHandlers`."""
         self._read = read
-        life.step_of = self.of
+        life_cycle.step_of = self.of
         self._is_end_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
@@ -62,11 +62,11 @@ class Steps:
         """Call `work(replica, *arguments)`.
 
         The replica isolates errors of single timelines (`state/quarantine.py`). Errors of the request go to its
-        sender. All others end this life, because an operation that was interrupted halfway may have left memory ahead
+        sender. All others end this boot, because an operation that was interrupted halfway may have left memory ahead
         of the engine. A query changes nothing, so any error except a failed engine or a violated invariant goes to
         its sender.
         """
-        replica = self._life.replica
+        replica = self._life_cycle.replica
         if replica is None:
             return
         try:
@@ -76,7 +76,7 @@ class Steps:
             if is_request_error and not isinstance(error, EngineFailed) and not replica.core.is_half_written:
                 self.schedule_end()  # messages taken before the error still get their responses
                 raise
-            self._life.end_after_error(error)
+            self._life_cycle.end_after_error(error)
             raise OutcomeUnknown(f"{self._node.name} failed: {error}") from error
         self._after_input(replica)
 
@@ -85,7 +85,7 @@ class Steps:
 
         `work`: called as `work(replica, now, reply_id, message)`.
         """
-        self._life.require_voter()
+        self._life_cycle.require_voter()
         pending, now = self._node.pending, self._node.now()
         reply_id = pending.enter(message, reply, now)
         try:
@@ -105,22 +105,22 @@ class Steps:
         self._end()
 
     def of(self, replica: Replica) -> ReplicaStep:
-        """Return a function that runs work on this life of the replica, as a step.
+        """Return a function that runs work on this boot of the replica, as a step.
 
-        The function raises Unavailable when the life has ended.
+        The function raises Unavailable when the boot has ended.
         """
 
         def step(work: Callable[[Replica], T]) -> T:
             results: list[T] = []
-            self.require_life(replica)
+            self.require_boot(replica)
             self.take(lambda r: results.append(work(r)))
             return results[0]
 
         return step
 
-    def require_life(self, replica: Replica) -> None:
-        """Raise Unavailable if the life of this replica has ended."""
-        if self._life.replica is not replica:
+    def require_boot(self, replica: Replica) -> None:
+        """Raise Unavailable if the boot of this replica has ended."""
+        if self._life_cycle.replica is not replica:
             raise Unavailable(f"{self._node.name}: its database was reopened meanwhile")
 
     def _after_input(self, replica: Replica) -> None:
@@ -129,7 +129,7 @@ class Steps:
             answers = replica.answers() if replica.core.outbox.replies else ()
             has_work = replica.has_pending_work(self._node.now())
         except Exception as error:
-            self._life.end_after_error(error)
+            self._life_cycle.end_after_error(error)
             return
         for reply_id, answer in answers:
             self._node.pending.answer(reply_id, answer)
@@ -149,8 +149,8 @@ class Steps:
     def _end(self) -> None:
         """End a step: send what is ready, commit the engine's batch, and flush it if anything waits for that."""
         self._is_end_scheduled = False
-        replica, engine = self._life.replica, self._life.engine
-        if replica is None or engine is None or not self._life.votes_allowed:
+        replica, engine = self._life_cycle.replica, self._life_cycle.engine
+        if replica is None or engine is None or not self._life_cycle.votes_allowed:
             return
         now = self._node.now()
         try:
@@ -163,9 +163,9 @@ class Steps:
             elif self._flush_due == math.inf:  # else the rest of the call joins this batch
                 engine.commit()
         except Exception as error:
-            self._life.end_after_error(error)
+            self._life_cycle.end_after_error(error)
             return
-        if self._life.replica is replica:
+        if self._life_cycle.replica is replica:
             self._set_timer(replica)
 
     def _is_flush_due(self, replica: Replica, now: float) -> bool:
@@ -205,8 +205,8 @@ class Steps:
             self._node.background.throttle.note_disk(began, self._node.now())
             self._node.counters.add("fsyncs")
             self._node.counters.add("fsync_us", int((self._node.now() - began) * 1e6))
-        self._life.check_folder()  # what was flushed into a removed folder is not durable
-        if self._life.replica is not replica:
+        self._life_cycle.check_folder()  # what was flushed into a removed folder is not durable
+        if self._life_cycle.replica is not replica:
             self.schedule_end()
             return
         try:
@@ -217,7 +217,7 @@ class Steps:
             if replica.waits_for_disk:
                 self.schedule_end()
         except Exception as failed:
-            self._life.end_after_error(failed)
+            self._life_cycle.end_after_error(failed)
             return
         self._set_timer(replica)
 

@@ -45,17 +45,17 @@ class VersionMemory(Protocol):
     """Location of the memory, as text for users."""
 
     def open(self, owner: CacheOwner) -> VersionCache:
-        """Return the cache for a life of the node. The cache of the previous life must not be used any more."""
+        """Return the cache for a boot of the node. The cache of the previous boot must not be used any more."""
 
     def remove(self) -> None:
         """Remove everything that would outlive the node, which stops."""
 
 
 def owner_of(identity: Identity, buckets: int, owned: list[int], seed: int) -> CacheOwner:
-    """Return the owner of a cache: this life of this folder, with the buckets `owned` out of `buckets`."""
+    """Return the owner of a cache: this boot of this folder, with the buckets `owned` out of `buckets`."""
     facts = (identity.cluster_id, identity.node, identity.incarnation, buckets, owned)
     name = hashlib.blake2b(repr(facts).encode(), digest_size=32).digest()
-    return CacheOwner(name, identity.life_number, identity.past[-1] if identity.past else None, seed)
+    return CacheOwner(name, identity.boot_number, identity.past[-1] if identity.past else None, seed)
 
 
 class PrivateVersions:
@@ -97,7 +97,7 @@ class SharedVersions:
 
     def open(self, owner: CacheOwner) -> VersionCache:
         name = hashlib.blake2b(owner.name + self._boot, digest_size=32).digest()
-        return VersionCache(memoryview(self._memory), CacheOwner(name, owner.life, owner.past, owner.seed))
+        return VersionCache(memoryview(self._memory), CacheOwner(name, owner.boot_id, owner.past, owner.seed))
 
     def remove(self) -> None:
         """Remove the file while it is locked, so that no other process can have begun to use it."""

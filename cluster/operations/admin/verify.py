@@ -37,11 +37,11 @@ from ...infra.scripting.shares import ProgressSum, Runner, Share, Site
 from ...infra.scripting.view import View
 from ...model.keys import bucket_of, bucket_prefix, main_table, split_timeline
 from ...model.messages import (
+    AskBootIds,
     AskDigests,
-    AskLives,
     BarTimelines,
+    BootIds,
     Digests,
-    Lives,
     Message,
     Pong,
     RepairTimelines,
@@ -54,7 +54,7 @@ from ...model.timelines.digest_parts import DIGEST_BYTES
 from .compare import BEHIND, Difference, conclusion, trusting
 
 _END = b"\xff" * 8  # after every timeline key
-_LIVES_S = 3.0  # time-out of a query that replicas answer at once
+_BOOT_IDS_S = 3.0  # time-out of a query that replicas answer at once
 _IDLE_ROUNDS = 20  # consecutive rounds without progress, after which buckets that keep moving are left out
 
 
@@ -257,8 +257,8 @@ class _Comparison:
     def _update_served(self) -> Script[None]:
         """Ask the live replicas how far a rebalancing is, and update `served`."""
         live = {self._node(replica): replica for replica in self.live}
-        patience = Patience(min(_LIVES_S, self.settings.call_timeout_s))
-        answers, _ = yield from Query(AskLives(), Lives, patience).ask_all(live)
+        patience = Patience(min(_BOOT_IDS_S, self.settings.call_timeout_s))
+        answers, _ = yield from Query(AskBootIds(), BootIds, patience).ask_all(live)
         self.served = np.ones_like(self.left)
         for node, answer in answers.items():
             last = answer.growth

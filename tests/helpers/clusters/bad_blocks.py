@@ -92,7 +92,7 @@ async def lose(cluster: ClockedCluster, node: str, *of_kinds: bytes) -> None:
 
 
 def rows_of(cluster: ClockedCluster, node: str, *of_kinds: bytes) -> dict[bytes, bytes]:
-    engine = cluster.storage[node]._life.engine
+    engine = cluster.storage[node]._life_cycle.engine
     assert engine is not None
     return {name: row for kind in of_kinds for name, row in engine.scan(kind, end_of(kind))}
 

@@ -25,5 +25,5 @@ def delay_maintenance(patch: pytest.MonkeyPatch) -> None:
 
 
 def _has_chores(task: MaintenanceTask) -> bool:
-    replica = task._life.replica
+    replica = task._life_cycle.replica
     return replica is not None and replica.maintenance.pending > 0

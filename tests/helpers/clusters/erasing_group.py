@@ -38,9 +38,12 @@ class ErasingGroup(StorageCluster):
 
     async def write(self, timeline: bytes, kind: int, keys: list[bytes], values: list[bytes]) -> None:
         service = self.services[min(self.services)]
-        assert service._life.replica is not None
+        assert service._life_cycle.replica is not None
         outcome = None
-        request, seen = next(_NUMBERS).to_bytes(16, "big"), service._life.replica.core.timelines.of(timeline).chosen
+        request, seen = (
+            next(_NUMBERS).to_bytes(16, "big"),
+            service._life_cycle.replica.core.timelines.of(timeline).chosen,
+        )
         while outcome != OK:  # a loaded machine may need more than the time-out
             columns = pack_i64([seen]), pack_i64([-1]), pack_u32([len(keys)]), bytes((kind,)) * len(keys)
             answer = await self.client.call(
@@ -52,7 +55,7 @@ class ErasingGroup(StorageCluster):
     async def store(self, timeline: bytes, *values: bytes) -> None:
         """Write items with the timestamps 0, 1, ..., and wait until all replicas have them."""
         await self.write(timeline, PUT, [item_key(at) for at in range(len(values))], list(values))
-        replicas = [service._life.replica for service in self.services.values()]
+        replicas = [service._life_cycle.replica for service in self.services.values()]
         await wait_for(
             lambda: all(one and one.core.timelines.of(timeline).chosen >= self.version for one in replicas), "the write"
         )
@@ -61,7 +64,7 @@ class ErasingGroup(StorageCluster):
         await self.write(timeline, WIPE, [b""], [b""])
 
     def engine(self, number: int) -> RocksEngine:
-        engine = self.services[number]._life.engine
+        engine = self.services[number]._life_cycle.engine
         assert isinstance(engine, RocksEngine)
         return engine
 

@@ -274,7 +274,7 @@ async def _chosen_lists(node: StorageService) -> list[ChosenList]:
 
 def _background_work(node: StorageService) -> str:
     """Return what a node is busy with; "" if nothing."""
-    replica, space = node._life.replica, node._purger._compactions.space
+    replica, space = node._life_cycle.replica, node._purger._compactions.space
     if replica is None:
         return "its start"
     if replica.maintenance.pending:

@@ -23,7 +23,7 @@ def owners_of_bucket(cluster: ClockedCluster, bucket: int, count: int) -> list[s
 
 
 def link_rows(cluster: ClockedCluster, bucket: int) -> dict[bytes, bytes]:
-    engine, prefix = cluster.storage[ONLY]._life.engine, rows_prefix(system_timeline(bucket))
+    engine, prefix = cluster.storage[ONLY]._life_cycle.engine, rows_prefix(system_timeline(bucket))
     assert engine is not None
     return dict(engine.scan(prefix, prefix_end(prefix)))
 

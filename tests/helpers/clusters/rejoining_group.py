@@ -49,7 +49,7 @@ class RejoiningGroup(ScriptedCluster):
         return handle
 
     def replica(self, name: str) -> Any:
-        return self.storage[name]._life.replica
+        return self.storage[name]._life_cycle.replica
 
     def count(self, counter: str, name: str = C) -> int:
         return int(self.storage[name].counters.totals.get(counter, 0))

@@ -56,7 +56,9 @@ class StorageCluster(InProcessCluster):
     def _have_heard_peers(self) -> bool:
         """Until then a replica refuses writes, which only a client would retry."""
         nodes = self.storage.values()
-        waiting = [node for node in nodes if (replica := node._life.replica) and replica.intake.expired.has_heard_none]
+        waiting = [
+            node for node in nodes if (replica := node._life_cycle.replica) and replica.intake.expired.has_heard_none
+        ]
         for node in waiting:
             node._peer_horizons._wake.set()
         return not waiting

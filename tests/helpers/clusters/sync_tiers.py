@@ -145,7 +145,9 @@ class BlockingTiers:
     @contextmanager
     def writing_at(self, time_us: int) -> Iterator[None]:
         """Give all writes of the block this write time."""
-        cores = [one._life.replica.core for one in self.tiers.storage.services.values() if one._life.replica]
+        cores = [
+            one._life_cycle.replica.core for one in self.tiers.storage.services.values() if one._life_cycle.replica
+        ]
         clocks = [core.wall_us for core in cores]
         for core in cores:
             core.wall_us = lambda: time_us

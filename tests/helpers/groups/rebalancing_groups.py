@@ -14,7 +14,7 @@ from timetier.cluster.infra.scripting.effects import CallFailed, Script, Sleep
 from timetier.cluster.model.keys import bucket_of, timeline_key
 from timetier.cluster.model.messages import (
     ApplyRebalancing,
-    AskLives,
+    AskBootIds,
     AskSame,
     Message,
     Pong,
@@ -171,8 +171,8 @@ class RebalancingGroups:
         place = NodeName.parse(node)[1:]
         if place in self.away or not self.groups[place[0]].votes(place[1]):
             return CallFailed(node, "away", sent=False)
-        if isinstance(message, AskLives):
-            return self.replica(place).lives()
+        if isinstance(message, AskBootIds):
+            return self.replica(place).boot_ids()
         if isinstance(message, ApplyRebalancing):
             assert message.growth == self.growth, "there is one growth at a time"
             self.apply(place)

@@ -57,7 +57,7 @@ class ScriptedGroup(ReplicaGroup):
 
     @staticmethod
     def _batch(batch: PeerBatch, messages: list[PeerMessage]) -> PeerBatch:
-        return PeerBatch(batch.life, batch.incarnation_seen, batch.boot_seen, messages, batch.past)
+        return PeerBatch(batch.boot_id, batch.incarnation_seen, batch.boot_seen, messages, batch.past)
 
     def release(self) -> None:
         self.holds = lambda _s, _t, _m: False
@@ -67,8 +67,8 @@ class ScriptedGroup(ReplicaGroup):
 
     def inject(self, source: int, target: int, *messages: PeerMessage) -> None:
         """Have a replica process messages from another immediately."""
-        life = self.replica(target).core.life
-        batch = PeerBatch(self.replica(source).core.life, life[1], life[2], list(messages))
+        boot_id = self.replica(target).core.boot_id
+        batch = PeerBatch(self.replica(source).core.boot_id, boot_id[1], boot_id[2], list(messages))
         self.replica(target).peer(self.now, source, batch)
         self.pump(target)
 

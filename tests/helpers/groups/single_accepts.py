@@ -8,6 +8,6 @@ from timetier.cluster.nodes.replica.state.loops import flight_values
 
 def singles(message: Accepts) -> list[Accept]:
     """Return the entries of a flight as a list of single messages."""
-    ballot, entries = (0, message.life), unpack_i64(message.entries)
+    ballot, entries = (0, message.boot_id), unpack_i64(message.entries)
     columns = zip(message.timelines, entries, flight_values(message, entries), strict=True)
     return [Accept(key, entry, ballot, message.before, value) for key, entry, value in columns]

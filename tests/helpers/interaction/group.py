@@ -4,7 +4,7 @@ Real replicas over engines in memory. A message that a replica sends stays in fl
 its writes are volatile until it syncs, and each replica's clock advances only by `tick`. Everything that happens is
 recorded in `events`, one line of text each.
 
-Invariants checked throughout: all replicas, in all their lives, apply the same value for an entry, and no request is
+Invariants checked throughout: all replicas, in all their boots, apply the same value for an entry, and no request is
 applied by two entries.
 """
 
@@ -18,14 +18,14 @@ from dataclasses import dataclass, field, replace
 from fakes.memory_engine import MemoryEngine
 from groups.single_accepts import singles
 from timetier.cluster.base.support.counters import Counters
-from timetier.cluster.model.messages import NO_BALLOT, Accepts, Life, Message, PeerBatch, PeerMessage, decode, encode
+from timetier.cluster.model.messages import NO_BALLOT, Accepts, BootId, Message, PeerBatch, PeerMessage, decode, encode
 from timetier.cluster.nodes.replica.paxos.member import FENCED, JOIN_S, JOINING, VOTING
 from timetier.cluster.nodes.replica.replica import Replica
 from timetier.cluster.nodes.replica.state.rows import log_entry, log_key
 from timetier.cluster.nodes.replica.state.settings import ReplicaSettings
 from timetier.cluster.nodes.replica.state.timeline import Timeline
 
-from interaction.text import BUCKETS, ballot_text, id_text, life_text, message_text, timeline_text, value_text
+from interaction.text import BUCKETS, ballot_text, boot_id_text, id_text, message_text, timeline_text, value_text
 
 MAX_ROUNDS = 1_000  # of `stabilize`: not reaching a stable state is an error
 
@@ -44,7 +44,7 @@ class MiddleOfTheRange(random.Random):
 
 @dataclass(slots=True)
 class MessageInFlight:
-    """One message in flight; a batch without messages only announces its sender's life (`Hello`)."""
+    """One message in flight; a batch without messages only announces its sender's boot (`Hello`)."""
 
     source: int
     target: int
@@ -63,9 +63,9 @@ class Member:
     """One replica's process, disk and clock."""
 
     engine: MemoryEngine = field(default_factory=MemoryEngine)
-    life: Life = (0, 1, 0)
+    boot_id: BootId = (0, 1, 0)
     replica: Replica | None = None
-    past: list[int] = field(default_factory=list)  # boots of earlier lives of this folder
+    past: list[int] = field(default_factory=list)  # boots of earlier boots of this folder
     learner: bool = False
     now: float = 0.0
     paused: bool = False
@@ -80,9 +80,9 @@ class ManualGroup:
         self.settings = settings
         self.events: list[str] = []
         self.flights: list[MessageInFlight] = []
-        self.members = [Member(life=(number, 1, 0)) for number in range(replicas)]
+        self.members = [Member(boot_id=(number, 1, 0)) for number in range(replicas)]
         self.on_answer: Callable[[int, int, Message], None] = lambda _r, _t, _m: None
-        self._entries: dict[tuple[bytes, int], tuple[Life, list[bytes]]] = {}
+        self._entries: dict[tuple[bytes, int], tuple[BootId, list[bytes]]] = {}
         self._applied: dict[tuple[bytes, bytes], int] = {}
         for number in range(replicas):
             self.start(number)
@@ -97,18 +97,18 @@ class ManualGroup:
         """Return the replicas whose process runs."""
         return [n for n, member in enumerate(self.members) if member.replica is not None and not member.paused]
 
-    # ---- lives
+    # ---- boots
 
     def start(self, number: int, boot: int = 0) -> None:
-        """Start the next life of a replica, by default with the next boot number."""
+        """Start the next boot of a replica, by default with the next boot number."""
         member = self.members[number]
-        last = member.life[2]
+        last = member.boot_id[2]
         member.past += [last] if last else []
-        member.life = (number, member.life[1], boot or last + 1)
+        member.boot_id = (number, member.boot_id[1], boot or last + 1)
         replica = Replica(
             replica=number,
             replicas=len(self.members),
-            life=member.life,
+            boot_id=member.boot_id,
             buckets=BUCKETS,
             owned=range(BUCKETS),
             engine=member.engine,
@@ -159,10 +159,10 @@ class ManualGroup:
         member.engine.crash(keep)
 
     def lose_disk(self, number: int) -> None:
-        """Delete all data of a replica that is down: its next life is the first of a new incarnation."""
+        """Delete all data of a replica that is down: its next boot is the first of a new incarnation."""
         member = self.members[number]
         assert member.replica is None, f"r{number} is up: crash it first"
-        lost = Member(life=(number, member.life[1] + 1, 0), learner=True, now=member.now)
+        lost = Member(boot_id=(number, member.boot_id[1] + 1, 0), learner=True, now=member.now)
         self.members[number] = lost
 
     def copy_disk(self, number: int) -> Member:
@@ -205,7 +205,7 @@ class ManualGroup:
     @staticmethod
     def _flight(source: int, target: int, batch: PeerBatch, message: PeerMessage | None) -> MessageInFlight:
         messages = [message] if message is not None else []
-        alone = PeerBatch(batch.life, batch.incarnation_seen, batch.boot_seen, messages, batch.past)
+        alone = PeerBatch(batch.boot_id, batch.incarnation_seen, batch.boot_seen, messages, batch.past)
         decoded = decode(encode(alone))
         assert isinstance(decoded, PeerBatch)
         return MessageInFlight(source, target, decoded)
@@ -219,8 +219,8 @@ class ManualGroup:
         batch = flight.batch
         if target is None:
             return False
-        is_of_now = (batch.incarnation_seen, batch.boot_seen) == target.core.life[1:]
-        return target.core.lives.get(flight.source) != batch.life or (
+        is_of_now = (batch.incarnation_seen, batch.boot_seen) == target.core.boot_id[1:]
+        return target.core.boot_ids.get(flight.source) != batch.boot_id or (
             target.state != FENCED and (flight.source not in target.confirmed or not is_of_now)
         )
 
@@ -311,7 +311,7 @@ class ManualGroup:
         timeline = core.timelines.of(key)
         parts = [f"chosen {timeline.chosen}"]
         if timeline.chosen:
-            origin = "" if timeline.origin == timeline.ballot[1] else f" (origin {life_text(timeline.origin)})"
+            origin = "" if timeline.origin == timeline.ballot[1] else f" (origin {boot_id_text(timeline.origin)})"
             parts[0] += f" at {ballot_text(timeline.ballot)}{origin}"
         if timeline.promised != NO_BALLOT:
             parts.append(f"promised {ballot_text(timeline.promised)}")

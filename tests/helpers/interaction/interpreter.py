@@ -29,16 +29,16 @@ none). Commands:
     deliver|drop|copy SELECTION             SELECTION: `all`, `rN->rM`, `rN->` or `->rM`, then kinds of messages;
     hold SELECTION as=NAME                  `first` takes only one of them. `copy` delivers and keeps.
     release NAME                            `hold` sets messages aside, `release` puts them back in flight
-    messages          state OWNER           lives
+    messages          state OWNER           boots
     stabilize [rN ...]                      sync and deliver until nothing is left; prints answers only
     rest                                    the same, then a second passes: everything known is on all disks
     crash rN [keep=none|all|COUNT]          COUNT: writes not fsync'd that reached the disk nevertheless
-    start rN [boot=N] restart rN            the next life; `restart` also has all replicas greet each other
+    start rN [boot=N] restart rN            the next boot; `restart` also has all replicas greet each other
     pause rN          resume rN             suspend and continue a process
     lose rN                                 delete the disk of a replica that is down: a new incarnation
     copydisk rN as=NAME   putback rN NAME   keep a copy of the disk of a replica that is down; restore it later
 
-Ballots are `ROUND.LIFE`, lives `rN.iINCARNATION.bBOOT`: see `text.py`.
+Ballots are `ROUND.BOOT`, boots `rN.iINCARNATION.bBOOT`: see `text.py`.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ from interaction.command import Command, ScriptError, parse_ballot, replica_numb
 from interaction.group import ManualGroup, Member, MessageInFlight
 from interaction.reader import ColdFileStore, ScriptedReader
 from interaction.rejoin import ScriptedRejoin
-from interaction.text import life_text, message_text, owner_key
+from interaction.text import boot_id_text, message_text, owner_key
 
 
 class Interpreter:
@@ -145,7 +145,7 @@ class Interpreter:
 
     def _say_state(self, number: int) -> None:
         replica = self.group.replica(number)
-        self._say(f"r{number} is {replica.state} as {life_text(replica.core.life)}")
+        self._say(f"r{number} is {replica.state} as {boot_id_text(replica.core.boot_id)}")
 
     def _do_crash(self, command: Command) -> None:
         known = {"none": 0, "all": 1 << 30}
@@ -390,7 +390,7 @@ class Interpreter:
     def _do_rejoin(self, command: Command) -> None:
         number = command.replica()
         rejoin = self._rejoins.get(number)
-        if rejoin is None or not rejoin.is_of_present_life:
+        if rejoin is None or not rejoin.is_of_present_boot:
             rejoin = self._rejoins[number] = ScriptedRejoin(self.group, number, self._say)
         if rejoin.asks:
             raise ScriptError(f"the rejoin of r{number} waits for answers")
@@ -424,10 +424,10 @@ class Interpreter:
         for text, numbers in described.items():
             self._say(f"{' '.join(f'r{number}' for number in numbers)}: {text}")
 
-    def _do_lives(self, _command: Command) -> None:
+    def _do_boots(self, _command: Command) -> None:
         for number in self.group.up():
-            lives = self.group.replica(number).core.lives
-            self._say(f"r{number} knows {', '.join(life_text(lives[peer]) for peer in sorted(lives))}")
+            boot_ids = self.group.replica(number).core.boot_ids
+            self._say(f"r{number} knows {', '.join(boot_id_text(boot_ids[peer]) for peer in sorted(boot_ids))}")
 
 
 def _count(votes: Votes, name: str, answer: Message) -> None:

@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 class ScriptedRejoin(ManualScriptRunner):
-    """One rejoin in one life of a replica. A wait for messages lasts until the next `rejoin` command."""
+    """One rejoin in one boot of a replica. A wait for messages lasts until the next `rejoin` command."""
 
     def __init__(self, group: ManualGroup, number: int, say: Callable[[str], None]) -> None:
         super().__init__(f"r{number}", say)
@@ -30,14 +30,14 @@ class ScriptedRejoin(ManualScriptRunner):
         ).script()
 
     @property
-    def is_of_present_life(self) -> bool:
+    def is_of_present_boot(self) -> bool:
         return self._group.members[self._number].replica is self._replica
 
     def _now(self) -> float:
         return self._group.members[self._number].now
 
     def _step(self, work: Callable[[Replica], T]) -> T:
-        assert self.is_of_present_life, "a rejoin ends with the life that began it"
+        assert self.is_of_present_boot, "a rejoin ends with the life that began it"
         found = work(self._replica)
         self._group.after_step(self._number)
         return found

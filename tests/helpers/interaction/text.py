@@ -1,7 +1,7 @@
-"""The notation of interaction scripts: lives, ballots, items, entries and messages as short, stable text.
+"""The notation of interaction scripts: boots, ballots, items, entries and messages as short, stable text.
 
-r1.i1.b2                life: replica 1, incarnation 1, boot 2
-3.r1.i1.b2              ballot: round 3 of that life
+r1.i1.b2                boot: replica 1, incarnation 1, boot 2
+3.r1.i1.b2              ballot: round 3 of that boot
 alice/4                 entry 4 of alice's timeline; `links(alice)` is the system timeline of alice's bucket
 [a] @10=hi, @11 gone    a value: the requests that it serves, and its mutations (put, delete, or `wipe`)
 """
@@ -20,11 +20,11 @@ from timetier.cluster.model.messages import (
     AcceptedAll,
     Accepts,
     Ballot,
+    BootId,
     Chosen,
     ChosenAll,
     Entries,
     Fetch,
-    Life,
     Nack,
     PeerMessage,
     Prepare,
@@ -53,14 +53,14 @@ def timeline_text(key: bytes) -> str:
     return split_timeline(key)[2].decode()
 
 
-def life_text(life: Life) -> str:
-    return f"r{life[0]}.i{life[1]}.b{life[2]}" if life[0] >= 0 else "nobody"
+def boot_id_text(boot_id: BootId) -> str:
+    return f"r{boot_id[0]}.i{boot_id[1]}.b{boot_id[2]}" if boot_id[0] >= 0 else "nobody"
 
 
 def ballot_text(ballot: Ballot) -> str:
     if ballot == OFFERED:
         return "no ballot, as an offer"
-    return f"{ballot[0]}.{life_text(ballot[1])}" if ballot != NO_BALLOT else "-"
+    return f"{ballot[0]}.{boot_id_text(ballot[1])}" if ballot != NO_BALLOT else "-"
 
 
 def id_text(request_id: bytes) -> str:
@@ -97,11 +97,11 @@ def value_text(value: Value) -> str:
 
 
 def message_text(message: PeerMessage | None) -> str:
-    """Return the text of a message between replicas; None is a batch that only announces the sender's life."""
+    """Return the text of a message between replicas; None is a batch that only announces the sender's boot."""
     if message is None:
         return "Hello"
     if isinstance(message, Accepts | AcceptedAll | ChosenAll | Unheard):
-        return f"{type(message).__name__} {message.number} of {life_text(message.life)}"
+        return f"{type(message).__name__} {message.number} of {boot_id_text(message.boot_id)}"
     name = timeline_text(message.timeline)
     match message:
         case Prepare(entry=entry, ballot=ballot):
@@ -109,10 +109,10 @@ def message_text(message: PeerMessage | None) -> str:
         case Promise(entry=entry, ballot=ballot, accepted=accepted, value=value):
             had = "accepted nothing"
             if value is not None:
-                had = f"accepted {value_text(value)} at {ballot_text(accepted)} (origin {life_text(value.origin)})"
+                had = f"accepted {value_text(value)} at {ballot_text(accepted)} (origin {boot_id_text(value.origin)})"
             return f"Promise {name}/{entry} at {ballot_text(ballot)}, {had}"
         case Accept(entry=entry, ballot=ballot, before=before, value=value):
-            origin = "" if value.origin == ballot[1] else f" (origin {life_text(value.origin)})"
+            origin = "" if value.origin == ballot[1] else f" (origin {boot_id_text(value.origin)})"
             proof = f"; {entry - 1} was chosen at {ballot_text(before)}" if before != NO_BALLOT else ""
             return f"Accept {name}/{entry} at {ballot_text(ballot)}: {value_text(value)}{origin}{proof}"
         case Accepted(entry=entry, ballot=ballot) | Chosen(entry=entry, ballot=ballot):
@@ -145,7 +145,10 @@ def _state_text(name: str, message: State) -> str:
         parts.append(f"goes on at {item_text(message.next[:-8])}")
     else:
         at = ballot_text(message.ballot)
-        parts += [f"last chosen at {at}" if at != "-" else "without its ballot", f"origin {life_text(message.origin)}"]
+        parts += [
+            f"last chosen at {at}" if at != "-" else "without its ballot",
+            f"origin {boot_id_text(message.origin)}",
+        ]
         parts.append("ids of " + ",".join(str(entry) for entry, _ in message.request_ids))
     if message.wiped:
         parts.append(f"wiped up to {message.wiped}")

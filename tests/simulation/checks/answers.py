@@ -19,7 +19,7 @@ ONLY_CHOSEN = "readers get only chosen rows"
 
 
 def watch_answers(name: str, reads: Reads, report: Report) -> None:
-    """Check all answers of one life of a replica."""
+    """Check all answers of one boot of a replica."""
     inner = reads.check
 
     def check(message: Check, now: float, foreign: Set[int] = frozenset()) -> tuple[Checked, int]:

@@ -14,7 +14,7 @@ from timetier.cluster.errors import TimeTierError
 from timetier.cluster.infra.object_stores.store import group_folder
 from timetier.cluster.model.messages import FileRemove, FileWrite, Message
 
-from ..environment.loop import Life
+from ..environment.loop import Boot
 from ..environment.object_store import Request, StoreConditions, Stored
 from ..histories.history import Get, Operation, Refused, Write
 from ..plan import RECENT_US
@@ -47,7 +47,7 @@ class ObjectChecks:
         self._first_ordered: dict[tuple[str, str], float] = {}  # by kind of request and file
         self._due_s: dict[str, float] = {}  # by file: the sink expects the store to show it by then, or never
         self._winner = ""
-        self._in_outage: dict[tuple[Life, str], tuple[StoreConditions, float, int]] = {}
+        self._in_outage: dict[tuple[Boot, str], tuple[StoreConditions, float, int]] = {}
         world.objects.on_request, world.objects.on_change = self._requested, self._changed
 
     def sends(self, message: Message) -> None:
@@ -68,12 +68,12 @@ class ObjectChecks:
         conditions, now = self._world.objects.conditions, self._world.loop.now
         if conditions.refused < 1:
             return
-        outage, since_s, count = self._in_outage.get((request.life, request.kind), (None, now, 0))
+        outage, since_s, count = self._in_outage.get((request.boot, request.kind), (None, now, 0))
         if outage is not conditions:
             since_s, count = now, 0
-        self._in_outage[request.life, request.kind] = conditions, since_s, count + 1
+        self._in_outage[request.boot, request.kind] = conditions, since_s, count + 1
         if count >= OUTAGE_REQUESTS + OUTAGE_REQUESTS_PER_S * (now - since_s):
-            told = f"{request.life.name} sends {count + 1} requests to {request.kind} in {now - since_s:.3f} s"
+            told = f"{request.boot.name} sends {count + 1} requests to {request.kind} in {now - since_s:.3f} s"
             self._report("requests are bounded in an outage", told)
 
     def _check_owner(self, request: Request) -> None:

@@ -15,6 +15,7 @@ from timetier.cluster.infra.object_stores.store import file_key
 from timetier.cluster.model.blocks.block import DecodedBlock, checksum, decode_block
 from timetier.cluster.model.blocks.erasure_rounds import run_timeline
 from timetier.cluster.model.blocks.link import Block, Link, decode_link
+from timetier.cluster.model.boot_ids import decode_boot_id
 from timetier.cluster.model.keys import (
     bucket_of,
     is_system,
@@ -24,7 +25,6 @@ from timetier.cluster.model.keys import (
     timeline_hash,
     timestamp_floor,
 )
-from timetier.cluster.model.lives import decode_life
 from timetier.cluster.model.messages import (
     ERASE,
     PUT,
@@ -32,7 +32,7 @@ from timetier.cluster.model.messages import (
     Accepted,
     AcceptedAll,
     Accepts,
-    Life,
+    BootId,
     PeerBatch,
     PeerMessage,
     Promise,
@@ -42,9 +42,9 @@ from timetier.cluster.model.timelines.packed_items import unpack_items
 from timetier.cluster.nodes.cache.pages.page import CachedPage
 from timetier.cluster.nodes.replica.state.rows import (
     TimelineMeta,
+    boot_id_key,
     decode_record,
     decode_row,
-    life_key,
     log_entry,
     log_key,
     meta_key,
@@ -101,17 +101,17 @@ class RunChecks:
         self._report = report
         self._early_pages: list[tuple[str, bytes, CachedPage]] = []
         self._evicted: dict[str, set[bytes]] = {}
-        self._lives: dict[str, set[Life]] = {}
-        self._flights: dict[tuple[Life, int], Accepts] = {}
+        self._boot_ids: dict[str, set[BootId]] = {}
+        self._flights: dict[tuple[BootId, int], Accepts] = {}
         self._decoded: dict[tuple[str, int, int], DecodedBlock] = {}
 
     # ------------------------------------------------------------ chosen entries
 
     def replica(self, name: str, replica: Replica, engine: SimEngine) -> None:
-        """Observe a replica's life from its start."""
-        if replica.core.life in self._lives.setdefault(name, set()):
-            self._report("each life has its own ballots", f"{name} begins the life {replica.core.life} again")
-        self._lives[name].add(replica.core.life)
+        """Observe a replica's boot from its start."""
+        if replica.core.boot_id in self._boot_ids.setdefault(name, set()):
+            self._report("each life has its own ballots", f"{name} begins the life {replica.core.boot_id} again")
+        self._boot_ids[name].add(replica.core.boot_id)
         inner = replica.core.on_chosen
 
         def on_chosen(timeline: Timeline, number: int, request_ids: list[bytes]) -> None:
@@ -193,10 +193,10 @@ class RunChecks:
         """Yield messages, with the votes of a flight split by entry."""
         for message in messages:
             if isinstance(message, Accepts):
-                self._flights[message.life, message.number] = message
+                self._flights[message.boot_id, message.number] = message
             elif isinstance(message, AcceptedAll):
                 others = unpack_u32(message.others)
-                for index, accept in enumerate(singles(self._flights[message.life, message.number])):
+                for index, accept in enumerate(singles(self._flights[message.boot_id, message.number])):
                     if index not in others:
                         yield Accepted(accept.timeline, accept.entry, accept.ballot)
             else:
@@ -531,10 +531,10 @@ def _entry(engine: SimEngine, timeline: bytes, number: int, request_ids: list[by
     return Entry(tuple(record.request_ids), record.origin, record.written, *items, jumped_from)
 
 
-def noted_life(rows: dict[bytes, bytes], replica: int) -> Life | None:
-    """Return the greatest life of a peer that is recorded on a replica's disk."""
-    row = rows.get(life_key(replica))
-    return decode_life(row) if row is not None else None
+def noted_boot_id(rows: dict[bytes, bytes], replica: int) -> BootId | None:
+    """Return the greatest boot of a peer that is recorded on a replica's disk."""
+    row = rows.get(boot_id_key(replica))
+    return decode_boot_id(row) if row is not None else None
 
 
 def _meta(rows: dict[bytes, bytes], timeline: bytes) -> TimelineMeta:

@@ -1,7 +1,7 @@
 """The ground truth of a run: every entry that any replica considered chosen, and the resulting timelines.
 
 It is collected by observing the replicas, so it has information that no client has: which entry applied which request.
-An entry has one value for ever, on all replicas and over all their lives, and a request id is in one entry only.
+An entry has one value for ever, on all replicas and over all their boots, and a request id is in one entry only.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import itertools
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from timetier.cluster.model.messages import ERASE, PUT, WIPE, Life
+from timetier.cluster.model.messages import ERASE, PUT, WIPE, BootId
 from timetier.cluster.model.timelines.deleted_spans import DeletedSpan, span_of
 from timetier.cluster.model.timelines.id_kinds import TAG, keyed_id_of, without_holds
 
@@ -28,7 +28,7 @@ class Entry:
     """
 
     request_ids: tuple[bytes, ...]
-    origin: Life | None = None
+    origin: BootId | None = None
     written: int = 0
     kinds: bytes = b""
     keys: tuple[bytes, ...] | None = None

@@ -1,4 +1,4 @@
-"""Checks of the version cache (G6): its contents at the start of a life, and all its answers, must match the disk."""
+"""Checks of the version cache (G6): its contents at the start of a boot, and all its answers, must match the disk."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class VersionCacheChecks:
         self._never_asked: set[bytes] = set()  # digests of timelines while they are relearned
 
     def replica(self, name: str, versions: VersionTracker, engine: SimEngine, disk: SimDisk) -> None:
-        """Observe a life from its start."""
+        """Observe a boot from its start."""
         self._by_digest = self._by_digest or {versions.digest(key): key for key in self._timelines}
         if self._has_bad_blocks and not self._never_asked:
             self._never_asked = {versions.digest(b"lost" + key) for key in self._timelines}

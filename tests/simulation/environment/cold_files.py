@@ -14,7 +14,7 @@ from timetier.cluster.nodes.cold.disk_markers import MARKER_FILE
 from timetier.cluster.nodes.cold.file_system import FileStat
 
 from .disk import ROOMY_BYTES, SimDisk
-from .loop import Life
+from .loop import Boot
 
 
 class Inode:
@@ -29,7 +29,7 @@ class Inode:
 
 
 class ColdFolder:
-    """The files on a cold node's disk, over all its lives."""
+    """The files on a cold node's disk, over all its boots."""
 
     def __init__(self, disk: SimDisk) -> None:
         self.disk = disk
@@ -136,18 +136,18 @@ class SimFile:
 
 
 class SimFiles:
-    """Implements `Files` on a `ColdFolder`, for one life. `wall_ns`: its clock, nanoseconds since 1970."""
+    """Implements `Files` on a `ColdFolder`, for one boot. `wall_ns`: its clock, nanoseconds since 1970."""
 
-    def __init__(self, folder: ColdFolder, life: Life, wall_ns: Callable[[], int]) -> None:
+    def __init__(self, folder: ColdFolder, boot: Boot, wall_ns: Callable[[], int]) -> None:
         self.wall_ns = wall_ns
         self._folder = folder
-        self._life = life
+        self._boot = boot
 
     def begin(self, what: str, path: Path, *, writes: bool = True) -> None:
         """Begin an operation on a file or folder. Raises OSError on a broken or full disk, Crashed."""
         disk = self._folder.disk
         disk.operations += 1
-        disk.point(self._life, what)
+        disk.point(self._boot, what)
         if disk.failing or not self._folder.failing.isdisjoint(path.parts):
             raise OSError(errno.EIO, f"simulated I/O error: {what}")
         if writes and disk.full:
@@ -155,7 +155,7 @@ class SimFiles:
 
     def end(self, what: str) -> None:
         """End an operation."""
-        self._folder.disk.point(self._life, what)
+        self._folder.disk.point(self._boot, what)
 
     def make_folder(self, folder: Path) -> None:
         self.begin("make folder", folder, writes=False)

@@ -30,7 +30,7 @@ from timetier.cluster.nodes.storage.rocksdb.engine import indicates_damage
 from timetier.cluster.nodes.storage.rocksdb.wal_recovery import find_gap
 
 from ...helpers.fakes.memory_engine import Batch, BatchingEngine
-from .loop import Crashed, Life
+from .loop import Boot, Crashed
 
 ROOMY_BYTES = 1 << 40
 LATELY = 6  # flushed batches that a disk may lose if it acknowledges flushes too early
@@ -49,12 +49,12 @@ class Logged(NamedTuple):
 
 
 class SimDisk:
-    """The disk of one node. `on_crash` ends the life that uses it; `power_off` loses what was not synced."""
+    """The disk of one node. `on_crash` ends the boot that uses it; `power_off` loses what was not synced."""
 
     def __init__(self, name: str, random: Random) -> None:
         self.name = name
         self.random = random
-        self.life: Life | None = None
+        self.boot: Boot | None = None
         self.on_crash: Callable[[str], None] = lambda _: None
         self.on_give_up: Callable[[], None] = lambda: None  # the node discards its data
         self.crash_after: int | None = None  # number of points until the planned crash
@@ -72,9 +72,9 @@ class SimDisk:
         self.identity: dict[str, Any] | None = None
         self.losable: list[Callable[[], None]] = []  # callbacks of other components that lose unsynced data
 
-    def point(self, life: Life, what: str) -> None:
-        """Mark a point right before or after an operation. Raises Crashed if the life ends here, or has ended."""
-        if life.dead or self.life is not life:
+    def point(self, boot: Boot, what: str) -> None:
+        """Mark a point right before or after an operation. Raises Crashed if the boot ends here, or has ended."""
+        if boot.dead or self.boot is not boot:
             raise Crashed
         if self.crash_after is not None:
             self.crash_after -= 1
@@ -83,10 +83,10 @@ class SimDisk:
                 self.on_crash(what)
                 raise Crashed
 
-    def check(self, life: Life, what: str, *, writes: bool = True) -> None:
+    def check(self, boot: Boot, what: str, *, writes: bool = True) -> None:
         """Mark a point before an operation that fails on a broken or full disk. Raises EngineFailed, Crashed."""
         self.operations += 1
-        self.point(life, what)
+        self.point(boot, what)
         if self.failing:
             raise EngineFailed(f"simulated I/O error: {what}")
         if writes and self.full:
@@ -122,9 +122,9 @@ class SimDisk:
         """Return whether a storage node's data is lost, old or damaged."""
         return self.replaced or any(folder.is_hurt() for folder in self.engines.values())
 
-    def cut_out(self, life: Life, path: Path) -> bool:
+    def cut_out(self, boot: Boot, path: Path) -> bool:
         """Cut the first bad block out of an engine: each of its rows stays, goes, or is again what it was before."""
-        engine = SimEngine(self, life, path, create=False)
+        engine = SimEngine(self, boot, path, create=False)
         folder = self.engines[path]
         try:
             gap = folder.bad_blocks[:1]
@@ -141,14 +141,14 @@ class SimDisk:
                 folder.synced.update({} if row is None else {name: row})
         folder.forget_batches()
         del folder.bad_blocks[:1]
-        self.point(life, "cut out")
+        self.point(boot, "cut out")
         return True
 
     def remove_engine(self, path: Path) -> None:
         """Remove the engine in a folder, if there is one."""
         self.operations += 1
-        if self.life is not None:
-            self.point(self.life, "remove engine")
+        if self.boot is not None:
+            self.point(self.boot, "remove engine")
         self.engines.pop(path, None)
 
 
@@ -271,10 +271,10 @@ Folder = tuple[dict[Path, EngineFolder], dict[str, Any] | None]
 
 
 class SimEngine(BatchingEngine):
-    """Implements `DurableEngine` on an `EngineFolder`, for one life."""
+    """Implements `DurableEngine` on an `EngineFolder`, for one boot."""
 
-    def __init__(self, disk: SimDisk, life: Life, path: Path, *, create: bool) -> None:
-        disk.check(life, "open engine")
+    def __init__(self, disk: SimDisk, boot: Boot, path: Path, *, create: bool) -> None:
+        disk.check(boot, "open engine")
         folder = disk.engines.get(path)
         if folder is None:
             folder = EngineFolder()
@@ -290,7 +290,7 @@ class SimEngine(BatchingEngine):
         disk.engine = folder
         self.sequence = 1
         self._disk = disk
-        self._life = life
+        self._boot = boot
         self._folder = folder
         self._pending: Batch = []
         self._rows = dict(folder.synced)
@@ -299,7 +299,7 @@ class SimEngine(BatchingEngine):
         self.on_commit: Callable[[Batch], None] | None = None  # for checks
         self.before_commit: Callable[[], None] = lambda: None
         self._under_way = 0  # batches that the current flush will make durable
-        disk.point(life, "opened engine")
+        disk.point(boot, "opened engine")
 
     def commit(self) -> int:
         self.before_commit()
@@ -317,7 +317,7 @@ class SimEngine(BatchingEngine):
                     self._disk.crash_after = 1
             self._pending = []
             self.sequence += 1
-            self._disk.point(self._life, "written")
+            self._disk.point(self._boot, "written")
         return self.sequence - 1
 
     def delete_range(self, low: bytes, high: bytes) -> None:
@@ -334,7 +334,7 @@ class SimEngine(BatchingEngine):
         self._use("sync")
         self._folder.settle(batches)
         self._folder.mark = self._folder.last
-        self._disk.point(self._life, "synced")
+        self._disk.point(self._boot, "synced")
 
     def get(self, key: bytes) -> bytes | None:
         self.commit()
@@ -410,7 +410,7 @@ class SimEngine(BatchingEngine):
         """Release the folder. Unsynced data may be lost: a failed fsync guarantees nothing."""
         if self._open:
             self._open = False
-            self._disk.point(self._life, "abandon engine")
+            self._disk.point(self._boot, "abandon engine")
             self._folder.crash(self._disk.random)
 
     def close(self) -> None:
@@ -421,7 +421,7 @@ class SimEngine(BatchingEngine):
     def _use(self, what: str) -> None:
         if not self._open:
             raise EngineFailed("the engine is closed")
-        self._disk.check(self._life, what)
+        self._disk.check(self._boot, what)
 
     def _may_get(self, keys: Sequence[bytes]) -> None:
         self._may_read(keys)
@@ -430,7 +430,7 @@ class SimEngine(BatchingEngine):
                 raise self.error_at(block)
 
     def _may_read(self, keys: Sequence[bytes]) -> None:
-        if self._life.dead:
+        if self._boot.dead:
             raise Crashed
         if not self._open:
             raise EngineFailed("the engine is closed")
@@ -462,10 +462,10 @@ class FrozenSimEngine(SimEngine):
 class SimIdentity(Identity):
     """The production identity, stored on a `SimDisk`."""
 
-    def __init__(self, disk: SimDisk, life: Life, folder: Path, fields: dict[str, Any], *, fresh: bool) -> None:
+    def __init__(self, disk: SimDisk, boot: Boot, folder: Path, fields: dict[str, Any], *, fresh: bool) -> None:
         super().__init__(OwnFolder(folder), None, fields, fresh=fresh)
         self._disk = disk
-        self._life = life
+        self._boot = boot
         self._random_bits = disk.random.getrandbits
 
     @contextmanager
@@ -483,15 +483,15 @@ class SimIdentity(Identity):
 
     def _save(self) -> None:
         self._disk.operations += 1
-        self._disk.point(self._life, "save identity")
+        self._disk.point(self._boot, "save identity")
         if self._disk.failing or self._disk.full:
             raise OSError("simulated I/O error: save identity")
         self._disk.identity = {name: copy.copy(getattr(self, name)) for name in _FIELDS}
-        self._disk.point(self._life, "saved identity")
+        self._disk.point(self._boot, "saved identity")
 
 
 def open_sim_identity(
-    disk: SimDisk, life: Life, cluster_id: str, *, may_format: bool, may_learn: bool = False
+    disk: SimDisk, boot: Boot, cluster_id: str, *, may_format: bool, may_learn: bool = False
 ) -> SimIdentity:
     """Open an identity on a simulated disk, like `identity.open_identity`. Raises Refused, OSError."""
     fields = copy.deepcopy(disk.identity)
@@ -499,6 +499,6 @@ def open_sim_identity(
         raise Refused(f"the folder of {disk.name} is empty, but it has been formatted before")
     learning = not may_format
     fresh = first_fields(cluster_id, disk.name, learning=learning)
-    identity = SimIdentity(disk, life, Path("/") / disk.name, fields or fresh, fresh=fields is None)
-    identity.begin_life()
+    identity = SimIdentity(disk, boot, Path("/") / disk.name, fields or fresh, fresh=fields is None)
+    identity.begin_boot()
     return identity

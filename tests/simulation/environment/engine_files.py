@@ -17,16 +17,16 @@ from timetier.cluster.nodes.storage.data_folder import INCOMING_FOLDER
 from timetier.cluster.nodes.storage.rocksdb.engine import DurableEngine
 
 from .disk import EngineFolder, SimDisk
-from .loop import Life
+from .loop import Boot
 
 TABLES = 3
 
 
 class SimEngineFiles:
-    """Implements `EngineFiles` on a `SimDisk`, for one life. `on_step`: called before each step of a copy."""
+    """Implements `EngineFiles` on a `SimDisk`, for one boot. `on_step`: called before each step of a copy."""
 
-    def __init__(self, disk: SimDisk, life: Life, folder: Path, on_step: Callable[[], None]) -> None:
-        self._disk, self._life, self._on_step = disk, life, on_step
+    def __init__(self, disk: SimDisk, boot: Boot, folder: Path, on_step: Callable[[], None]) -> None:
+        self._disk, self._boot, self._on_step = disk, boot, on_step
         self._place = folder / INCOMING_FOLDER
         self._part = b""
 
@@ -34,11 +34,11 @@ class SimEngineFiles:
     def _operation(self, what: str, *, writes: bool = True, is_step: bool = True) -> Iterator[SimDisk]:
         if is_step:
             self._on_step()
-        self._disk.point(self._life, what)
+        self._disk.point(self._boot, what)
         if self._disk.failing or (writes and self._disk.full):
             raise OSError(f"simulated I/O error: {what}")
         yield self._disk
-        self._disk.point(self._life, f"after {what}")
+        self._disk.point(self._boot, f"after {what}")
 
     def has_checkpoint(self) -> bool:
         return bool(self._disk.checkpoint)

@@ -1,8 +1,8 @@
 """A deterministic asyncio event loop with virtual time: many processes of a cluster in one thread.
 
 Nothing ever waits in real time. Time jumps to the next timer; work for threads is executed on the loop, after a random
-virtual delay. Each handle runs in a context that determines its `Life` (one run of one process): handles of a paused
-life are held until it resumes, those of a slow one are queued, and those of a crashed life are dropped. So the services
+virtual delay. Each handle runs in a context that determines its `Boot` (one run of one process): handles of a paused
+boot are held until it resumes, those of a slow one are queued, and those of a crashed boot are dropped. So the services
 run unchanged, and a process can crash or pause between any two of its steps.
 """
 
@@ -32,7 +32,7 @@ class Stuck(Exception):
     """The simulated cluster did not reach the expected state."""
 
 
-class Life:
+class Boot:
     """One run of one process, from start to crash. `io_s`: draws the duration of one piece of work in a thread.
 
     `turn_s`: processor time per callback, on a machine that is busy with other work; 0 for none. `line`: queued
@@ -49,15 +49,15 @@ class Life:
         self.line: deque[Handle] = deque()
         self.busy = False
         self.context = contextvars.Context()
-        self.context.run(_LIFE.set, self)
+        self.context.run(_BOOT.set, self)
         self.tasks: list[asyncio.Task[Any]] = []
         self._prune_at = 64
 
     def keep(self, task: asyncio.Task[Any]) -> None:
         """Keep a reference to a task.
 
-        Tasks of a crashed life must not be garbage-collected before the end of the run: their `finally` blocks would
-        run then, in the middle of another life.
+        Tasks of a crashed boot must not be garbage-collected before the end of the run: their `finally` blocks would
+        run then, in the middle of another boot.
         """
         self.tasks.append(task)
         if len(self.tasks) > self._prune_at and not self.dead:
@@ -68,13 +68,13 @@ class Life:
 WORLD = contextvars.Context()
 """Context of everything that belongs to no process: the network, the faults, the checks."""
 
-_LIFE: contextvars.ContextVar[Life | None] = contextvars.ContextVar("life", default=None)
+_BOOT: contextvars.ContextVar[Boot | None] = contextvars.ContextVar("life", default=None)
 
 
 class Handle:
-    """A callback that is due, of one life (None: of the environment of the processes)."""
+    """A callback that is due, of one boot (None: of the environment of the processes)."""
 
-    __slots__ = ("_args", "_callback", "_cancelled", "_context", "_when", "has_turn", "life")
+    __slots__ = ("_args", "_callback", "_cancelled", "_context", "_when", "boot", "has_turn")
 
     def __init__(
         self, when: float, callback: Callable[..., Any], args: tuple[Any, ...], context: contextvars.Context
@@ -85,7 +85,7 @@ class Handle:
         self._context = context
         self._cancelled = False
         self.has_turn = False
-        self.life: Life | None = context.get(_LIFE)
+        self.boot: Boot | None = context.get(_BOOT)
 
     def cancel(self) -> None:
         """Cancel the callback."""
@@ -102,12 +102,12 @@ class Handle:
 
 
 class SimLoop(asyncio.AbstractEventLoop):
-    """The loop. `on_error(life, error)` is called with uncaught exceptions of callbacks."""
+    """The loop. `on_error(boot, error)` is called with uncaught exceptions of callbacks."""
 
-    def __init__(self, on_error: Callable[[Life | None, BaseException], None]) -> None:
+    def __init__(self, on_error: Callable[[Boot | None, BaseException], None]) -> None:
         self.now = 0.0
         self.steps = 0
-        self.current: Life | None = None
+        self.current: Boot | None = None
         self._on_error = on_error
         self._ready: deque[Handle] = deque()
         self._timers: list[tuple[float, int, Handle]] = []
@@ -116,46 +116,46 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._workers: dict[Executor | None, list[float]] = {}
         self._spawned: list[asyncio.Task[Any]] = []
 
-    # ------------------------------------------------------------ lives
+    # ------------------------------------------------------------ boots
 
-    def pause(self, life: Life) -> None:
+    def pause(self, boot: Boot) -> None:
         """Pause a process."""
-        life.paused = True
+        boot.paused = True
 
-    def resume(self, life: Life) -> None:
+    def resume(self, boot: Boot) -> None:
         """Resume a process: all held callbacks become ready at once, in order."""
-        life.paused = False
-        self._ready.extend(life.held)
-        life.held = []
+        boot.paused = False
+        self._ready.extend(boot.held)
+        boot.held = []
 
-    def slow_down(self, life: Life, turn_s: float) -> None:
+    def slow_down(self, boot: Boot, turn_s: float) -> None:
         """Make each callback of a process take `turn_s`, and delay those after it; 0 ends that."""
-        life.turn_s = turn_s
+        boot.turn_s = turn_s
 
-    def _take_turn(self, life: Life) -> None:
+    def _take_turn(self, boot: Boot) -> None:
         """Schedule the next callback of a slow process."""
-        life.busy = False
-        if life.dead or not life.line:
+        boot.busy = False
+        if boot.dead or not boot.line:
             return
-        if not life.turn_s:
-            self._ready.extend(life.line)
-            life.line.clear()
+        if not boot.turn_s:
+            self._ready.extend(boot.line)
+            boot.line.clear()
             return
-        handle = life.line.popleft()
-        while handle._cancelled and life.line:
-            handle = life.line.popleft()
+        handle = boot.line.popleft()
+        while handle._cancelled and boot.line:
+            handle = boot.line.popleft()
         handle.has_turn = True
         self._ready.append(handle)
-        self._rest(life)
+        self._rest(boot)
 
-    def _rest(self, life: Life) -> None:
+    def _rest(self, boot: Boot) -> None:
         """Keep a slow process busy for one turn."""
-        life.busy = True
-        self.call_later(life.turn_s, self._take_turn, life, context=WORLD)
+        boot.busy = True
+        self.call_later(boot.turn_s, self._take_turn, boot, context=WORLD)
 
-    def spawn(self, life: Life, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run a coroutine in a life."""
-        task = self.create_task(work, context=life.context)
+    def spawn(self, boot: Boot, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Run a coroutine in a boot."""
+        task = self.create_task(work, context=boot.context)
         self._spawned.append(task)
         return task
 
@@ -198,31 +198,31 @@ class SimLoop(asyncio.AbstractEventLoop):
         ready = self._ready
         for _ in range(len(ready)):
             handle = ready.popleft()
-            life = handle.life
+            boot = handle.boot
             if handle._cancelled:
                 continue
-            if life is not None:
-                if life.dead:
+            if boot is not None:
+                if boot.dead:
                     continue
-                if life.paused:
-                    life.held.append(handle)
+                if boot.paused:
+                    boot.held.append(handle)
                     continue
-                if (life.turn_s or life.line) and not handle.has_turn:
-                    life.line.append(handle)
-                    if not life.busy:
-                        self._rest(life)
+                if (boot.turn_s or boot.line) and not handle.has_turn:
+                    boot.line.append(handle)
+                    if not boot.busy:
+                        self._rest(boot)
                     continue
-            self.current = life
+            self.current = boot
             self.now += STEP_S
             self.steps += 1
             try:
                 handle._context.run(handle._callback, *handle._args)
             except Crashed:
-                continue  # its life is over; its scheduled callbacks are dropped
+                continue  # its boot is over; its scheduled callbacks are dropped
             except (SystemExit, KeyboardInterrupt):
                 raise
             except BaseException as error:
-                self._on_error(life, error)
+                self._on_error(boot, error)
         self.current = None
         if self.steps > MAX_STEPS:
             raise Stuck(f"more than {MAX_STEPS} steps")
@@ -236,7 +236,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self, callback: Callable[..., Any], *args: Any, context: contextvars.Context | None = None
     ) -> Handle:
         handle = Handle(self.now, callback, args, contextvars.copy_context() if context is None else context)
-        if not self._closed and not (handle.life is not None and handle.life.dead):
+        if not self._closed and not (handle.boot is not None and handle.boot.dead):
             self._ready.append(handle)
         return handle
 
@@ -251,7 +251,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self, when: float, callback: Callable[..., Any], *args: Any, context: contextvars.Context | None = None
     ) -> Handle:
         handle = Handle(when, callback, args, contextvars.copy_context() if context is None else context)
-        if not self._closed and not (handle.life is not None and handle.life.dead):
+        if not self._closed and not (handle.boot is not None and handle.boot.dead):
             self._timer_number += 1
             heapq.heappush(self._timers, (when, self._timer_number, handle))
         return handle
@@ -265,9 +265,9 @@ class SimLoop(asyncio.AbstractEventLoop):
         if context is None:
             context = contextvars.copy_context()
         task = asyncio.Task(coro, loop=self, name=name or "task", context=context)
-        life = context.get(_LIFE)
-        if life is not None:
-            life.keep(task)
+        boot = context.get(_BOOT)
+        if boot is not None:
+            boot.keep(task)
         return task
 
     def run_in_executor(  # type: ignore[override]
@@ -281,8 +281,8 @@ class SimLoop(asyncio.AbstractEventLoop):
         if begins is not None:
             begins(func.__name__)
         future: asyncio.Future[T] = self.create_future()
-        life = _LIFE.get()
-        work_s = life.io_s() if life is not None else 0.0
+        boot = _BOOT.get()
+        work_s = boot.io_s() if boot is not None else 0.0
         if executor is None:
             done_at = self.now + work_s
         else:

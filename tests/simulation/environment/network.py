@@ -1,7 +1,7 @@
 """The network between the simulated processes: every frame is encoded and decoded, and randomly unreliable.
 
 Frames are delayed, dropped, duplicated and reordered; links may be cut in one or both directions, or slow. A frame
-whose sender has crashed since still arrives, and one sent to a crashed life reaches its successor: this is worse than
+whose sender has crashed since still arrives, and one sent to a crashed boot reaches its successor: this is worse than
 any real transport, so what holds here holds there. Only the guarantee of every transport is kept: the frame of a call
 arrives at most once.
 """
@@ -26,7 +26,7 @@ from timetier.cluster.model.messages import Message, PeerBatch, encode
 from timetier.cluster.model.placement.address import Address
 
 from ..trace import Trace
-from .loop import WORLD, Life, SimLoop
+from .loop import WORLD, Boot, SimLoop
 
 
 @dataclass(frozen=True)
@@ -71,20 +71,20 @@ class SimNetwork:
         self._loop = loop
         self._random = random
         self._trace = trace
-        self._doors: dict[str, tuple[Life, Handler]] = {}
+        self._doors: dict[str, tuple[Boot, Handler]] = {}
         self._cut: set[tuple[str, str]] = set()
         self._slow: dict[tuple[str, str], float] = {}
         self._last: dict[tuple[str, str], float] = {}
 
     # ------------------------------------------------------------ who is there
 
-    def register(self, life: Life, handler: Handler) -> None:
-        """Make `handler` answer for the node of this life from now on."""
-        self._doors[life.name] = life, handler
+    def register(self, boot: Boot, handler: Handler) -> None:
+        """Make `handler` answer for the node of this boot from now on."""
+        self._doors[boot.name] = boot, handler
 
-    def transport(self, life: Life) -> SimTransport:
+    def transport(self, boot: Boot) -> SimTransport:
         """Return the transport of one process."""
-        return SimTransport(self, self._loop, life)
+        return SimTransport(self, self._loop, boot)
 
     # ------------------------------------------------------------ faults
 
@@ -160,20 +160,20 @@ class SimNetwork:
             if self._random.random() < 0.5:  # else the failure is not reported, and the caller times out
                 exchange.fail(f"the connection to {target} ended")
             return
-        life, handler = door
-        self._loop.call_soon(self._begin, exchange, life, handler, context=life.context)
+        boot, handler = door
+        self._loop.call_soon(self._begin, exchange, boot, handler, context=boot.context)
 
-    def _begin(self, exchange: Exchange, life: Life, handler: Handler) -> None:
+    def _begin(self, exchange: Exchange, boot: Boot, handler: Handler) -> None:
         self._trace.frame("comes to", exchange.source, exchange.target, b"")
-        self._loop.spawn(life, self._answer(exchange, life, handler))
+        self._loop.spawn(boot, self._answer(exchange, boot, handler))
 
-    async def _answer(self, exchange: Exchange, life: Life, handler: Handler) -> None:
+    async def _answer(self, exchange: Exchange, boot: Boot, handler: Handler) -> None:
         try:
             reply = await answer_frame(handler, exchange.frame)
         except ProtocolError as error:
-            self._trace.note(life.name, f"drops a connection: {error}")
+            self._trace.note(boot.name, f"drops a connection: {error}")
             return
-        if exchange.answer is None or life.dead:
+        if exchange.answer is None or boot.dead:
             return
         for delay_s in self._delays(exchange.target, exchange.source, "answers", reply):
             self._loop.call_later(delay_s, self._hand_over, exchange, reply, context=WORLD)
@@ -189,26 +189,26 @@ class SimNetwork:
 
 
 class SimTransport:
-    """Implements `Transport` for one life."""
+    """Implements `Transport` for one boot."""
 
-    def __init__(self, network: SimNetwork, loop: SimLoop, life: Life) -> None:
+    def __init__(self, network: SimNetwork, loop: SimLoop, boot: Boot) -> None:
         self._network = network
         self._loop = loop
-        self._life = life
+        self._boot = boot
         self._closed = False
         self.on_peer_batch: Callable[[str, PeerBatch], None] = _nothing
 
     async def call(self, node: str, message: Message, timeout_s: float) -> Message:
         """Return the answer of `node`. Raises CallError if none arrives in time."""
         frame = encode(message)
-        reason = "the transport is closed" if self._closed else self._network.refusal(self._life.name, node)
+        reason = "the transport is closed" if self._closed else self._network.refusal(self._boot.name, node)
         if reason is not None:
             raise CallError(reason, sent=False)
         answer: asyncio.Future[Message] = self._loop.create_future()
-        exchange = Exchange(self._life.name, node, frame, answer)
+        exchange = Exchange(self._boot.name, node, frame, answer)
         timer = self._loop.call_later(timeout_s, exchange.fail, f"no answer from {node} within {timeout_s:.3f} s")
-        if not self._life.dead:
-            self._network.on_message(self._life.name, node, message)
+        if not self._boot.dead:
+            self._network.on_message(self._boot.name, node, message)
             self._network.deliver(exchange)
         try:
             return await answer
@@ -222,12 +222,12 @@ class SimTransport:
     def send(self, node: str, message: Message) -> bool:
         """Send a one-way message."""
         frame = encode(message)
-        if self._closed or self._life.dead or self._network.refusal(self._life.name, node) is not None:
+        if self._closed or self._boot.dead or self._network.refusal(self._boot.name, node) is not None:
             return False
         if isinstance(message, PeerBatch):
             self.on_peer_batch(node, message)
-        self._network.on_message(self._life.name, node, message)
-        self._network.deliver(Exchange(self._life.name, node, frame, None))
+        self._network.on_message(self._boot.name, node, message)
+        self._network.deliver(Exchange(self._boot.name, node, frame, None))
         return True
 
     def update(self, addresses: Mapping[str, Address]) -> None:

@@ -24,7 +24,7 @@ from timetier.cluster.infra.object_stores.store import (
 
 from ..plan import BASE_US
 from ..trace import Trace
-from .loop import WORLD, Life, SimLoop
+from .loop import WORLD, Boot, SimLoop
 
 TIMEOUT_S = 0.3  # of the store's client
 REFUSALS: tuple[Trouble, ...] = ("away", "throttled", "denied", "failed", "no bucket", "credentials", "slow")
@@ -57,7 +57,7 @@ class Request:
     """One request. `kind`: "get", "put", "list" or "remove". `path`: the URL of its object or folder."""
 
     cluster: str
-    life: Life
+    boot: Boot
     kind: str
     path: str
 
@@ -89,9 +89,9 @@ class SimObjectStore:
         self._trace = trace
         self._past: dict[str, list[tuple[float, Stored | None]]] = {}
 
-    def client(self, cluster: str, life: Life, url: str) -> SimObjectClient:
+    def client(self, cluster: str, boot: Boot, url: str) -> SimObjectClient:
         """Return the client of one process for a prefix."""
-        return SimObjectClient(self, cluster, life, url)
+        return SimObjectClient(self, cluster, boot, url)
 
     # ------------------------------------------------------------ the course of a request
 
@@ -104,7 +104,7 @@ class SimObjectStore:
         fate = self._fate(request)
         self.counters[f"{request.kind}s"] += 1
         self.counters[fate] += 1
-        self._trace.note(request.life.name, f"of {request.cluster} sends {request.kind} {request.path}: {fate}")
+        self._trace.note(request.boot.name, f"of {request.cluster} sends {request.kind} {request.path}: {fate}")
         if fate == "late":
             there_s = TIMEOUT_S + random.random() * conditions.late_s
         if fate == "refused":
@@ -171,12 +171,12 @@ class SimObjectStore:
 
 
 class SimObjectClient:
-    """Implements `ObjectStore` for one life."""
+    """Implements `ObjectStore` for one boot."""
 
-    def __init__(self, store: SimObjectStore, cluster: str, life: Life, url: str) -> None:
+    def __init__(self, store: SimObjectStore, cluster: str, boot: Boot, url: str) -> None:
         self._store = store
         self._cluster = cluster
-        self._life = life
+        self._boot = boot
         self._url = url
 
     async def get(self, key: str, offset: int = 0, length: int | None = None) -> ObjectPart:
@@ -202,7 +202,7 @@ class SimObjectClient:
         return found
 
     def _request(self, kind: str, key: str) -> Request:
-        return Request(self._cluster, self._life, kind, f"{self._url}/{key}".removesuffix("/"))
+        return Request(self._cluster, self._boot, kind, f"{self._url}/{key}".removesuffix("/"))
 
 
 def _resolve(answer: asyncio.Future[Any], result: Any) -> None:

@@ -9,14 +9,14 @@ import numpy as np
 from timetier.cluster.nodes.replica.state.version_cache import HEADER_BYTES, ROW_BYTES, CacheOwner, VersionCache
 
 from .disk import SimDisk
-from .loop import Life
+from .loop import Boot
 
 POINTS = 0.3  # share of updates that are points for a planned crash
 LOST = 0.2  # share of crashes that are machine crashes
 
 
 class SimVersionMemory:
-    """The memory of one node's version cache, over all its lives."""
+    """The memory of one node's version cache, over all its boots."""
 
     def __init__(self, random: Random) -> None:
         self.random = random
@@ -27,12 +27,12 @@ class SimVersionMemory:
         if self.random.random() < LOST:
             self._memory = bytearray(len(self._memory))
 
-    def of(self, disk: SimDisk, life: Life) -> SimVersionHome:
-        """Return the memory as seen by one life of the node."""
-        return SimVersionHome(self, disk, life)
+    def of(self, disk: SimDisk, boot: Boot) -> SimVersionHome:
+        """Return the memory as seen by one boot of the node."""
+        return SimVersionHome(self, disk, boot)
 
-    def open(self, owner: CacheOwner, disk: SimDisk, life: Life) -> VersionCache:
-        return _Crashing(memoryview(self._memory), owner, self.random, disk, life)
+    def open(self, owner: CacheOwner, disk: SimDisk, boot: Boot) -> VersionCache:
+        return _Crashing(memoryview(self._memory), owner, self.random, disk, boot)
 
 
 class SimVersionHome:
@@ -40,13 +40,13 @@ class SimVersionHome:
 
     where = "simulated memory"
 
-    def __init__(self, memory: SimVersionMemory, disk: SimDisk, life: Life) -> None:
+    def __init__(self, memory: SimVersionMemory, disk: SimDisk, boot: Boot) -> None:
         self._memory = memory
         self._disk = disk
-        self._life = life
+        self._boot = boot
 
     def open(self, owner: CacheOwner) -> VersionCache:
-        return self._memory.open(owner, self._disk, self._life)
+        return self._memory.open(owner, self._disk, self._boot)
 
     def remove(self) -> None:
         """Do nothing: simulated nodes are never stopped cleanly."""
@@ -55,15 +55,15 @@ class SimVersionHome:
 class _Crashing(VersionCache):
     """The production cache, with points for a planned crash before, within and after each update."""
 
-    def __init__(self, memory: memoryview, owner: CacheOwner, random: Random, disk: SimDisk, life: Life) -> None:
+    def __init__(self, memory: memoryview, owner: CacheOwner, random: Random, disk: SimDisk, boot: Boot) -> None:
         super().__init__(memory, owner)
         self._random = random
         self._disk = disk
-        self._life = life
+        self._boot = boot
 
     def _point(self, what: str) -> None:
         if self._random.random() < POINTS:
-            self._disk.point(self._life, what)
+            self._disk.point(self._boot, what)
 
     def note(self, digests: bytes, versions: bytes) -> None:
         self._point("note versions")
@@ -90,7 +90,7 @@ class _Crashing(VersionCache):
         self._low[row] = low[rotated]
         if moves_both:
             self._high[row] = high[rotated]
-        self._disk.point(self._life, "move versions")
+        self._disk.point(self._boot, "move versions")
         self._low[row], self._high[row] = low, high
         self._sequence[row] -= np.uint64(1)
 

@@ -106,13 +106,13 @@ def good_history(
     store = SimpleStore(random, reported_share)
     open_requests: list[_Request] = []
     made: list[Operation] = []
-    lives = [0] * clients  # a client that timed out continues under a new name
+    boots = [0] * clients  # a client that timed out continues under a new name
     instant = 0
     while len(made) < count or any(not request.given_up for request in open_requests):
         instant += 1
         turn = random.random()
         busy = {request.operation.client for request in open_requests}
-        idle = [name for name in (f"c{n}.{lives[n]}" for n in range(clients)) if name not in busy]
+        idle = [name for name in (f"c{n}.{boots[n]}" for n in range(clients)) if name not in busy]
         if turn < 0.4 and idle and len(made) < count:
             kind, arguments = _random_arguments(random, len(made), keys, store.version)
             name = random.choice(idle)
@@ -125,8 +125,8 @@ def good_history(
             if not request.given_up and random.random() < give_up_share:
                 request.given_up = True
                 request.operation.result = Unknown()
-                number, life = request.operation.client[1:].split(".")
-                lives[int(number)] = int(life) + 1
+                number, boot = request.operation.client[1:].split(".")
+                boots[int(number)] = int(boot) + 1
             elif request.result is not None:
                 open_requests.remove(request)
                 if not request.given_up:

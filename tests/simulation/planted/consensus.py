@@ -52,7 +52,7 @@ BUGS = [
     Bug(
         "ballot reused after a restart",
         "no ballot is used by two lives",
-        [Edit("Identity.life_number", "return self.boot << TOKEN_BITS | self.token", "return 1")],
+        [Edit("Identity.boot_number", "return self.boot << TOKEN_BITS | self.token", "return 1")],
         plans="restarts",
     ),
     Bug(
@@ -152,16 +152,16 @@ BUGS = [
     Bug(
         "round 0 for every life of a replica",
         "the right to round 0 dies with the life that has it",
-        [Edit("must_offer", "timeline.origin != life if", "False if")],
+        [Edit("must_offer", "timeline.origin != boot_id if", "False if")],
         plans="restarts",
-        schedule="test_an_offer_yields_to_the_chosen_value_of_an_earlier_life",
+        schedule="test_an_offer_yields_to_the_chosen_value_of_an_earlier_boot",
     ),
     Bug(
         "an offer replaces a lower ballot",
         "a peer accepts an offer only if it has accepted nothing else",
-        [Edit("Acceptor.claim_holds", "if must_offer(life, timeline) and", "if False and")],
+        [Edit("Acceptor.claim_holds", "if must_offer(boot_id, timeline) and", "if False and")],
         plans="restarts",
-        schedule="test_an_offer_yields_to_the_chosen_value_of_an_earlier_life",
+        schedule="test_an_offer_yields_to_the_chosen_value_of_an_earlier_boot",
     ),
     Bug(
         "an offer is stored as a vote",
@@ -195,8 +195,8 @@ BUGS = [
         "claim to round 0 not checked",
         "acceptors check a claim to round 0 against entry e-1",
         [
-            Edit("may_propose", "earliest <= timeline.origin <= life", "True"),
-            Edit("must_offer", "timeline.origin != life if", "False if"),
+            Edit("may_propose", "earliest <= timeline.origin <= boot_id", "True"),
+            Edit("must_offer", "timeline.origin != boot_id if", "False if"),
         ],
         plans="duels",
         schedule="lost_right",

@@ -21,7 +21,7 @@ BUGS = [
     Bug(
         "state of the rebalancing never flushed",
         "an idle replica flushes what a rejoin waits for",
-        [Edit("Replica.waits_for_disk", "self._has_unflushed_records", "self._life_batch > durable")],
+        [Edit("Replica.waits_for_disk", "self._has_unflushed_records", "self._boot_batch > durable")],
         plans="moves",
         schedule="test_an_idle_replica_flushes_a_state_that_nobody_asks_it_to_confirm",
     ),
@@ -162,7 +162,7 @@ BUGS = [
     Bug(
         "learner forgets a seal",
         "a replica that lost its data learns the state of the rebalancing before it copies",
-        [Edit("Rejoin.agree", "apply(lives.growth)", "pass")],
+        [Edit("Rejoin.agree", "apply(boots.growth)", "pass")],
         plans="moves",
         schedule="test_a_replica_that_lost_its_data_has_its_peers_know_of_a_seal_before_it_copies_theirs",
     ),

@@ -41,15 +41,15 @@ BUGS = [
     Bug(
         "old lives are heard",
         "messages of a replaced life are refused",
-        [Edit("Member._take_lives", "if known is not None and not follows(peer_batch, known):", "if False:")],
+        [Edit("Member._take_boot_ids", "if known is not None and not follows(peer_batch, known):", "if False:")],
         plans="losses",
-        schedule="old_life",
+        schedule="old_boot",
     ),
     # ---- loss of data
     Bug(
         "vote of an old incarnation counted",
         "votes count if they are of the latest life",
-        [Edit("Proposer._current", "life == lives[replica]", "True")],
+        [Edit("Proposer._current", "boot_id == boot_ids[replica]", "True")],
         plans="losses",
         schedule="old_vote",
     ),

@@ -13,7 +13,7 @@ from timetier.cluster.errors import Unavailable
 from timetier.cluster.infra.scripting.drive import drive
 from timetier.cluster.infra.scripting.effects import Script
 
-from ..environment.loop import Life
+from ..environment.loop import Boot
 from ..plan import BASE_US, TABLE, stream
 from ..world import World
 
@@ -29,18 +29,18 @@ class LagObserver:
         self._world = world
         self._random = stream(world.plan.seed, "lag")
         self._bookmarks: Bookmarks = {}
-        self._life: Life | None = None
+        self._boot: Boot | None = None
 
     def start(self) -> None:
-        self._life = self._world.new_life("observer", self._random)
-        self._world.loop.spawn(self._life, self._observe(self._life))
+        self._boot = self._world.new_boot("observer", self._random)
+        self._world.loop.spawn(self._boot, self._observe(self._boot))
 
     def end(self) -> None:
-        if self._life is not None:
-            self._world.end_life(self._life)
+        if self._boot is not None:
+            self._world.end_boot(self._boot)
 
-    async def _observe(self, life: Life) -> None:
-        store = self._world.connect(life, self._random)
+    async def _observe(self, boot: Boot) -> None:
+        store = self._world.connect(boot, self._random)
         store.view.wall_s = lambda: _NOW_US / 1e6
         while True:
             await asyncio.sleep(self._random.uniform(0.2, 1.0) * max(1.0, self._world.loop.now / 5))

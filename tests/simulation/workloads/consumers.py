@@ -29,7 +29,7 @@ from timetier.cluster.nodes.replica.state import kept_changes
 from ..checks.consumer_copies import ALL_CHANGES, DELETIONS_ARRIVE, ConsumerCopy, first_waiting
 from ..checks.truth import History
 from ..checks.version_cache import EFFECTS, OF_CONSUMERS
-from ..environment.loop import Life
+from ..environment.loop import Boot
 from ..plan import BUCKETS, TABLE, stream
 from ..world import World
 from .watchers import KINDS, Told, told_of
@@ -41,9 +41,9 @@ ONE_EFFECT = "a write with a OnceKey is applied once"
 WORKERS = 3
 
 
-async def create_group(world: World, life: Life) -> None:
+async def create_group(world: World, boot: Boot) -> None:
     """Join the group and leave it."""
-    async with world.connect(life, stream(world.plan.seed, "founding")).table(TABLE).consume("g"):
+    async with world.connect(boot, stream(world.plan.seed, "founding")).table(TABLE).consume("g"):
         pass
 
 
@@ -87,7 +87,7 @@ class SimConsumers:
         self._random = stream(world.plan.seed, "consumers")
         self._done: Counter[str] = Counter()  # by owner: up to where `done` was called
         self._saved: Counter[str] = Counter()  # and has returned
-        self._lives: dict[int, Life] = {}
+        self._boots: dict[int, Boot] = {}
         self._handled: set[tuple[str, int, Told]] = set()
         self._copies = {
             owner: ConsumerCopy(partial(world.checks.expiry.accepted_horizon, _timeline(owner)))
@@ -104,43 +104,43 @@ class SimConsumers:
 
     def _disturber(self, number: int) -> Any:
         def disturb() -> None:
-            world, random, life = self._world, self._random, self._lives.get(number)
+            world, random, boot = self._world, self._random, self._boots.get(number)
             if self._is_calm:
                 return
-            if life is not None and life.paused:
-                world.loop.resume(life)
-            elif life is None:
+            if boot is not None and boot.paused:
+                world.loop.resume(boot)
+            elif boot is None:
                 self._start(number)
             elif random.random() < 0.5:
-                world.trace.note(life.name, "is paused")
-                world.loop.pause(life)
+                world.trace.note(boot.name, "is paused")
+                world.loop.pause(boot)
             else:
-                world.trace.note(life.name, "is killed")
-                world.end_life(self._lives.pop(number))
+                world.trace.note(boot.name, "is killed")
+                world.end_boot(self._boots.pop(number))
             world.later(random.choice([0.05, 0.3, 1.0, 2.0]) * random.uniform(0.5, 1.5), disturb)
 
         return disturb
 
     def _start(self, number: int) -> None:
         random = Random(self._random.random())
-        life = self._lives[number] = self._world.new_life(f"worker-{number}", random)
-        self._world.loop.spawn(life, self._work(life, random))
+        boot = self._boots[number] = self._world.new_boot(f"worker-{number}", random)
+        self._world.loop.spawn(boot, self._work(boot, random))
 
     def calm_down(self) -> None:
         """Kill the workers but one, which may have been paused, and disturb it no more."""
         self._is_calm = True
-        for number in sorted(self._lives)[1:]:
-            self._world.end_life(self._lives.pop(number))
-        for life in self._lives.values():
-            self._world.loop.resume(life)
-        if not self._lives:
+        for number in sorted(self._boots)[1:]:
+            self._world.end_boot(self._boots.pop(number))
+        for boot in self._boots.values():
+            self._world.loop.resume(boot)
+        if not self._boots:
             self._start(0)
 
     def end(self) -> None:
         """Kill all workers, and check what they have stored."""
         self._is_calm = True
-        while self._lives:
-            self._world.end_life(self._lives.popitem()[1])
+        while self._boots:
+            self._world.end_boot(self._boots.popitem()[1])
         for owner in self._world.plan.shape.owners:
             stored = self._stored_positions(owner)
             if any(later < earlier for earlier, later in pairwise(stored)) or stored[-1] < self._saved[owner]:
@@ -164,9 +164,9 @@ class SimConsumers:
                 return f"the group has version {stored} of {owner}, not {chosen}"
         return ""
 
-    async def settle(self, life: Life) -> None:
+    async def settle(self, boot: Boot) -> None:
         """Write to all timelines of the workers, which settles the entries that the killed ones have left open."""
-        store = self._world.connect(life, self._random)
+        store = self._world.connect(boot, self._random)
         await store.write_all([WriteRequest(one, bytes((PUT,)), [item_key(9)], [b""]) for one in OF_CONSUMERS])
 
     def _history(self, owner: str) -> History:
@@ -185,8 +185,8 @@ class SimConsumers:
 
     # ------------------------------------------------------------ a worker
 
-    async def _work(self, life: Life, random: Random) -> None:
-        store = self._world.connect(life, random)
+    async def _work(self, boot: Boot, random: Random) -> None:
+        store = self._world.connect(boot, random)
         concurrency, tasks = random.choice([1, 1, 3]), []
         options = {"concurrency": concurrency, "takeover_s": 1.5, "max_changes": random.choice([None, None, 1])}
         while True:
@@ -194,9 +194,9 @@ class SimConsumers:
             try:
                 async with store.table(TABLE).consume("g", **options) as consumer:
                     async for work in consumer:
-                        self._check(life.name, work, saved)
+                        self._check(boot.name, work, saved)
                         if concurrency > 1:
-                            tasks.append(self._world.loop.spawn(life, self._handle(store, work, random)))
+                            tasks.append(self._world.loop.spawn(boot, self._handle(store, work, random)))
                         else:
                             await self._handle(store, work, random)
                         if not self._is_calm and random.random() < 0.03:

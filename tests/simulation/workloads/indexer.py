@@ -23,12 +23,12 @@ class SimIndexer:
         self._world = world
         self._random = stream(world.plan.seed, "indexer")
         self._told: dict[str, int] = {}
-        self._life = world.new_life("indexer", self._random)
-        world.loop.spawn(self._life, self._follow())
+        self._boot = world.new_boot("indexer", self._random)
+        world.loop.spawn(self._boot, self._follow())
 
     def end(self) -> None:
         """Kill it."""
-        self._world.end_life(self._life)
+        self._world.end_boot(self._boot)
 
     def behind(self) -> str:
         """Return a last change that it was not told, "" if there is none."""
@@ -44,7 +44,7 @@ class SimIndexer:
 
     async def _follow(self) -> None:
         world, cursor = self._world, None
-        table: Any = world.connect(self._life, self._random).table(TABLE)
+        table: Any = world.connect(self._boot, self._random).table(TABLE)
         while True:
             await asyncio.sleep(self._random.choice([0.002, 0.01, 0.01, 0.03, 0.03, 0.1, 0.4]))
             before, growth = self._chosen(), table.store.view.routing.topology.growth

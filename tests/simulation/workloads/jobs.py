@@ -73,24 +73,24 @@ class Jobs:
     def start(self, name: str, work: Work, killed_after_s: float = 0.0, *, counts: bool = True) -> None:
         """Start a process, and kill it after some time, unless that is 0. `counts`: it is expected to end by itself."""
         random = stream(self._world.plan.seed, name)
-        life = self._world.new_life(name, random)
+        boot = self._world.new_boot(name, random)
         self.running += counts
 
         def end() -> None:
-            if not life.dead:
+            if not boot.dead:
                 self._world.trace.note(name, "ends")
-                self._world.end_life(life)
+                self._world.end_boot(boot)
                 self.running -= counts
 
         async def run() -> None:
             try:
-                await work(self._world.connect(life, random), random, end)
+                await work(self._world.connect(boot, random), random, end)
             except Exception as error:
                 self._world.report("no unforeseen errors", f"{name}: {type(error).__name__}: {error}")
             finally:
                 end()
 
-        self._world.loop.spawn(life, run())
+        self._world.loop.spawn(boot, run())
         if killed_after_s:
             self._world.later(killed_after_s, end)
 

@@ -12,7 +12,7 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from ..environment.loop import Life
+from ..environment.loop import Boot
 from ..plan import TABLE
 from .consumers import SimConsumers
 
@@ -35,28 +35,28 @@ class FairConsumers(SimConsumers):
         for number in range(self._workers):
             self._start(number)
 
-    async def _work(self, life: Life, random: Random) -> None:
+    async def _work(self, boot: Boot, random: Random) -> None:
         world = self._world
-        table = world.connect(life, random).table(TABLE)
+        table = world.connect(boot, random).table(TABLE)
         while True:
             saved = Counter(self._saved)
             async with table.consume("g", takeover_s=TAKEOVER_S) as consumer:
                 async for work in consumer:
-                    self._check(life.name, work, saved)
+                    self._check(boot.name, work, saved)
                     self._check_turn(work)
                     if work.owner == self._poison and work.failures < GIVES_UP_AT:
-                        world.later(0.0, partial(self._die, life))
+                        world.later(0.0, partial(self._die, boot))
                         await asyncio.Event().wait()
                     await asyncio.sleep(0.0 if self._is_calm else HANDLER_S * random.uniform(0.8, 1.2))
                     await self._finish(work, len(work.changes), wait=True)
                     if world.plan.shape.turns == "moves" and not self._is_calm:
                         break
 
-    def _die(self, life: Life) -> None:
+    def _die(self, boot: Boot) -> None:
         self._deaths += 1
         if self._deaths > GIVES_UP_AT + 1:  # the first one comes before any renewal
             self._world.report(COUNTED, f"{self._poison} has killed {self._deaths} workers")
-        self._world.end_life(life)
+        self._world.end_boot(boot)
         self._start(0)
 
     def _check_turn(self, work: Any) -> None:

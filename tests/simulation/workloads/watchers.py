@@ -23,7 +23,7 @@ from timetier.cluster.model.timelines.fences import NO_ITEM_KEY, is_expiry
 from timetier.cluster.nodes.replica.queries import watchers
 
 from ..checks.truth import Entry
-from ..environment.loop import Life
+from ..environment.loop import Boot
 from ..plan import BASE_US, BUCKETS, TABLE, stream
 from ..world import World
 
@@ -62,29 +62,29 @@ class _Copy:
 
 
 class SimWatcher:
-    """One watcher, over all its lives. `changes`, `restarts`: how many it has received."""
+    """One watcher, over all its boots. `changes`, `restarts`: how many it has received."""
 
-    def __init__(self, world: World, name: str, *, lives_s: float = 0.0) -> None:
-        """`lives_s`: after about this time it is killed, and the next one goes on; 0: never."""
+    def __init__(self, world: World, name: str, *, boots_s: float = 0.0) -> None:
+        """`boots_s`: after about this time it is killed, and the next one goes on; 0: never."""
         self.changes = self.restarts = self.errors = 0
         self._world = world
         self._name = name
-        self._lives_s = lives_s
+        self._boots_s = boots_s
         self._random: Random = stream(world.plan.seed, name)
         self._kept = {owner: _Copy() for owner in world.plan.shape.owners}
-        self._life: Life | None = None
+        self._boot: Boot | None = None
         self._watch: Any = None
         self._mark: Callable[[int], int | str] = int
-        self._expired_at_start: dict[str, int] = {}  # by owner, the horizon when this life began
+        self._expired_at_start: dict[str, int] = {}  # by owner, the horizon when this boot began
 
     def begin(self) -> None:
         """Start the process."""
         world, random = self._world, Random(self._random.random())
-        life = self._life = world.new_life(self._name, random)
+        boot = self._boot = world.new_boot(self._name, random)
         copies = {owner: _Copy(copy.version, dict(copy.items), copy.mark) for owner, copy in self._kept.items()}
-        world.loop.spawn(life, self._follow(life, random, copies))
-        if self._lives_s:
-            world.later(self._random.uniform(0.0, 2 * self._lives_s), self._again)
+        world.loop.spawn(boot, self._follow(boot, random, copies))
+        if self._boots_s:
+            world.later(self._random.uniform(0.0, 2 * self._boots_s), self._again)
 
     def begin_at_expiry(self) -> None:
         """Start it as soon as an item has expired, while the logs still have that; else when the faults end."""
@@ -100,14 +100,14 @@ class SimWatcher:
 
     def end(self) -> None:
         """Kill it for good."""
-        self._lives_s = 0.0
-        if self._life is not None:
-            self._world.end_life(self._life)
+        self._boots_s = 0.0
+        if self._boot is not None:
+            self._world.end_boot(self._boot)
 
     def _again(self) -> None:
-        if self._lives_s and self._life is not None:
+        if self._boots_s and self._boot is not None:
             self._world.trace.note(self._name, "is killed")
-            self._world.end_life(self._life)
+            self._world.end_boot(self._boot)
             self.begin()
 
     def behind(self) -> str:
@@ -119,8 +119,8 @@ class SimWatcher:
                 return f"{self._name} has version {copy.version} of {owner}, not {chosen}"
         return ""
 
-    async def _follow(self, life: Life, random: Random, copies: dict[str, _Copy]) -> None:
-        table: Any = self._world.connect(life, random).table(TABLE)
+    async def _follow(self, boot: Boot, random: Random, copies: dict[str, _Copy]) -> None:
+        table: Any = self._world.connect(boot, random).table(TABLE)
         self._mark = table.mark if random.random() < 0.5 else int
         self._expired_at_start = {owner: self._horizon(owner) for owner in copies}
         watch = self._watch = table.watch(copies, after={owner: copy.mark for owner, copy in copies.items()})
@@ -143,7 +143,7 @@ class SimWatcher:
                 raise
 
     def _take(self, owner: str, copy: _Copy, change: Any) -> None:
-        """Apply and check a change. Whatever is complete is kept for the next life."""
+        """Apply and check a change. Whatever is complete is kept for the next boot."""
         self.changes += 1
         self.restarts += change.kind == "restart"
         key = item_key(change.timestamp, change.id)
@@ -266,7 +266,7 @@ def tighten(patch: pytest.MonkeyPatch) -> None:
 
 def watch_all(world: World) -> list[SimWatcher]:
     """Start two watchers, one of which is killed now and then, and maybe a late one."""
-    processes = [SimWatcher(world, "follower"), SimWatcher(world, "mortal-follower", lives_s=0.7)]
+    processes = [SimWatcher(world, "follower"), SimWatcher(world, "mortal-follower", boots_s=0.7)]
     for watcher in processes:
         watcher.begin()
     if world.plan.shape.follows_late:

@@ -20,7 +20,7 @@ from timetier.cluster.model.keys import (
 from timetier.cluster.model.messages import Settle, pack_i64
 from timetier.cluster.model.timelines.fences import NO_ITEM_KEY
 
-from ..environment.loop import Life
+from ..environment.loop import Boot
 from ..histories.history import Expire, Recorder, Write, append, delete, key_of, wipe
 from ..plan import BASE_US, BUCKETS, TABLE, PlannedOperation, stream
 from ..world import World
@@ -38,13 +38,13 @@ SETTLE_ATTEMPTS = 9
 
 
 class Client:
-    """One client process, over all its lives: if killed, another one continues with the remaining operations."""
+    """One client process, over all its boots: if killed, another one continues with the remaining operations."""
 
     def __init__(self, number: int, planned: list[PlannedOperation]) -> None:
         self.number = number
         self.left = planned
-        self.lives = 0
-        self.life: Life | None = None
+        self.boots = 0
+        self.boot: Boot | None = None
         self.done = False
 
     @property
@@ -99,22 +99,22 @@ class Workload:
     def kill_client(self, name: str) -> None:
         """Kill a client and start another in its place; its pending operations may or may not take effect."""
         for client in self._clients:
-            if client.name == name and client.life is not None and not client.done:
-                self._world.end_life(client.life)
+            if client.name == name and client.boot is not None and not client.done:
+                self._world.end_boot(client.boot)
                 self._world.trace.note(name, "is killed")
                 self._start(client)
 
     def _start(self, client: Client) -> None:
-        client.lives += 1
-        random = stream(self._world.plan.seed, f"{client.name}, life {client.lives}")
-        client.life = self._world.new_life(client.name, random)
-        session = Session(self._world, self.history, f"{client.name}.{client.lives}")
-        self._world.loop.spawn(client.life, self._live(client, client.life, session, random))
+        client.boots += 1
+        random = stream(self._world.plan.seed, f"{client.name}, life {client.boots}")
+        client.boot = self._world.new_boot(client.name, random)
+        session = Session(self._world, self.history, f"{client.name}.{client.boots}")
+        self._world.loop.spawn(client.boot, self._live(client, client.boot, session, random))
 
-    async def _live(self, client: Client, life: Life, session: Session, random: Any) -> None:
-        store = self._world.connect(life, random)
+    async def _live(self, client: Client, boot: Boot, session: Session, random: Any) -> None:
+        store = self._world.connect(boot, random)
         if self._world.plan.shape.has_keys:
-            stores, shape = [store, self._world.connect(life, random)], self._world.plan.shape
+            stores, shape = [store, self._world.connect(boot, random)], self._world.plan.shape
             store = TwoGateways(stores, random, self._world.report, reuses_keys=shape.reuses_keys)
         session.open(store)
         while client.left:
@@ -130,7 +130,7 @@ class Workload:
         """Several callers read at once, so that their reads share a message, and some are sent again."""
         reads = []
         for number, owner in enumerate(random.choices(self._world.plan.shape.owners, k=4)):
-            session = Session(self._world, self.history, f"{client.name}.{client.lives}.{number}")
+            session = Session(self._world, self.history, f"{client.name}.{client.boots}.{number}")
             session.open(store)
             reads.append(session.do(replace(planned, owners=(owner,))))
         await asyncio.gather(*reads)
@@ -138,12 +138,12 @@ class Workload:
     def audit(self, owners: Sequence[str]) -> asyncio.Task[bool]:
         """Write to every timeline and read all of it. Return whether every operation succeeded."""
         random = stream(self._world.plan.seed, "audit")
-        life = self._world.new_life("auditor", random)
+        boot = self._world.new_boot("auditor", random)
         session = Session(self._world, self.history, "auditor")
         timestamp = BASE_US if self._world.plan.shape.time_bound_us else 0
 
         async def look() -> bool:
-            store = self._world.connect(life, random)
+            store = self._world.connect(boot, random)
             session.open(store)
             await self._settle_links(store.transport)
             for number, owner in enumerate(owners):
@@ -153,7 +153,7 @@ class Workload:
                 await session.do(PlannedOperation(-1, 0, 0, "page", (owner,), limit=1_000))
             return not session.refused
 
-        return self._world.loop.spawn(life, look())
+        return self._world.loop.spawn(boot, look())
 
     def place_appends(self) -> None:
         """Add the keys of appended items whose caller had no answer to the history, from what was chosen."""

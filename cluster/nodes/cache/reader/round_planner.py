@@ -10,7 +10,7 @@ from ....base.support.majority import is_majority, majority_of
 from ....infra.scripting.health.suspicion import Suspicion
 from ....infra.scripting.votes import PROVEN, SHORT, Verdict
 from ....model.keys import PERMUTATIONS, bucket_of, priority_indices
-from ....model.messages import life_of, replica_of
+from ....model.messages import boot_id_of, replica_of
 from ....model.placement.routing import Routing
 from .requests import TimelineRead
 
@@ -105,7 +105,7 @@ class RoundPlanner:
 
     def _owner(self, slot: TimelineRead, verdict: Verdict) -> str | None:
         """Return the node of the replica that created the ballot of an open entry."""
-        if verdict.ballot is None or replica_of(life_of(verdict.ballot)) < 0:
+        if verdict.ballot is None or replica_of(boot_id_of(verdict.ballot)) < 0:
             return None
         group = self.routing.storage_group_of(bucket_of(slot.timeline))
-        return self.routing.topology.storage_node(group, replica_of(life_of(verdict.ballot)))
+        return self.routing.topology.storage_node(group, replica_of(boot_id_of(verdict.ballot)))

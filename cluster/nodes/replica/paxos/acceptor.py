@@ -29,10 +29,10 @@ from ....model.messages import (
     Accept,
     Accepted,
     Ballot,
+    BootId,
     Chosen,
     Entries,
     Fetch,
-    Life,
     Nack,
     Prepare,
     Promise,
@@ -153,16 +153,16 @@ class Acceptor:
             self.fetch(timeline, sender, now)
         return False
 
-    def claim_holds(self, timeline: Timeline, ballot: Ballot, origin: Life) -> bool:
-        """Return whether a ballot, if it is of round 0, is used by a life that may do so, with a value of its own."""
-        number, life = ballot
+    def claim_holds(self, timeline: Timeline, ballot: Ballot, origin: BootId) -> bool:
+        """Return whether a ballot, if it is of round 0, is used by a boot that may do so, with a value of its own."""
+        number, boot_id = ballot
         if number > 0:
             return True
-        if origin != life:
+        if origin != boot_id:
             return False
-        if must_offer(life, timeline) and timeline.accepted not in (NO_BALLOT, ballot):
-            return False  # an earlier life's value may be chosen
-        return may_propose(life, [timeline], self.core.replicas, with_offers=True)[0]
+        if must_offer(boot_id, timeline) and timeline.accepted not in (NO_BALLOT, ballot):
+            return False  # an earlier boot's value may be chosen
+        return may_propose(boot_id, [timeline], self.core.replicas, with_offers=True)[0]
 
     # ---- state changes
 

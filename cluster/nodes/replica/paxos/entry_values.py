@@ -112,7 +112,7 @@ class EntryValues:
         if taken[0].alias:
             ids += listed_aliases(waiter.alias for waiter in taken)
         jump = self.core.bases.jump_of(timeline.key, timeline.chosen)
-        return Value(self.core.life, self.core.wall_us(), ids, kinds, keys, values, taken[0].popped, jump)
+        return Value(self.core.boot_id, self.core.wall_us(), ids, kinds, keys, values, taken[0].popped, jump)
 
     def eligible(self, timeline: Timeline, now: float) -> list[Waiter]:
         """Return the queued requests that may enter entry chosen+1, in order; answer and drop the others.

@@ -1,7 +1,7 @@
 """Flights: the round-0 Accepts of one step as one message, for all their timelines (*pure*).
 
-In a healthy group nearly every entry is decided in round 0 by the life that proposed the entry before. The entries that
-such a life proposes in one step share everything but their values: ballot, timers, and the fsync of each replica. So
+In a healthy group nearly every entry is decided in round 0 by the boot that proposed the entry before. The entries that
+such a boot proposes in one step share everything but their values: ballot, timers, and the fsync of each replica. So
 they are sent together, and answered together:
 
     proposer                                  each peer
@@ -34,9 +34,9 @@ from ....model.messages import (
     AcceptedAll,
     Accepts,
     Ballot,
+    BootId,
     Chosen,
     ChosenAll,
-    Life,
     Unheard,
     Value,
     pack_i64,
@@ -91,7 +91,7 @@ class Flight:
     """Entries of one step that are sent as one message.
 
     * `timelines`, `proposals`, `entries`: columns.
-    * `votes`: replicas that have accepted all of them, with the life that gave each vote.
+    * `votes`: replicas that have accepted all of them, with the boot that gave each vote.
     * `message`: as it was sent, to be resent unchanged, since a proposal may continue with a higher ballot and another
       value.
     * `sent_at`: when it was first sent.
@@ -107,7 +107,7 @@ class Flight:
     message: Accepts
     sent_at: float
     open: int
-    votes: dict[int, Life] = field(default_factory=dict)
+    votes: dict[int, BootId] = field(default_factory=dict)
     mixed: bool = False
     is_offer: bool = False
 
@@ -123,7 +123,7 @@ class Flight:
 
 
 class AcceptSender:
-    """The proposer's side: flights of this life."""
+    """The proposer's side: flights of this boot."""
 
     def __init__(self, core: Core) -> None:
         self.core = core
@@ -196,7 +196,7 @@ class AcceptSender:
         entries = [proposal.entry for proposal in proposals]
         last = members[-1]  # its batch is the latest
         keys, columns = [timeline.key for timeline in timelines], loops.flight_columns([one.value for one in members])
-        message = Accepts(self._number, self.core.life, last.before, keys, pack_i64(entries), *columns)
+        message = Accepts(self._number, self.core.boot_id, last.before, keys, pack_i64(entries), *columns)
         message.jump_to = last.value.jump[1] if last.value.jump else 0
         flight = Flight(message.number, timelines, proposals, entries, message, now, len(entries))
         flight.is_offer = proposals[0].is_offer
@@ -252,10 +252,10 @@ class AcceptSender:
 
     def on_unheard(self, sender: int, message: Unheard) -> None:
         """Notify a peer of each entry of a decided flight that it did not receive."""
-        if message.life == self.core.life:
+        if message.boot_id == self.core.boot_id:
             keys, entries = self._decided.get(message.number, ([], b""))
             for key, entry in zip(keys, unpack_i64(entries), strict=True):
-                self.core.outbox.send(sender, Chosen(key, entry, (0, self.core.life)))
+                self.core.outbox.send(sender, Chosen(key, entry, (0, self.core.boot_id)))
 
 
 class AcceptReceiver:
@@ -264,15 +264,15 @@ class AcceptReceiver:
     def __init__(self, core: Core, acceptor: Acceptor) -> None:
         self.core = core
         self.acceptor = acceptor
-        self._received: OrderedDict[tuple[Life, int], _ReceivedFlight] = OrderedDict()
+        self._received: OrderedDict[tuple[BootId, int], _ReceivedFlight] = OrderedDict()
         self._entries_kept = 0
 
     def on_accepts(self, sender: int, message: Accepts, now: float) -> None:
         """Accept every entry that nothing conflicts with; the others are answered separately."""
         core, acceptor = self.core, self.acceptor
-        ballot, life, entries = (0, message.life), message.life, unpack_i64(message.entries)
+        ballot, boot_id, entries = (0, message.boot_id), message.boot_id, unpack_i64(message.entries)
         found, values = core.timelines.find_all(message.timelines), loops.flight_values(message, entries)
-        rights = may_propose(life, found, core.replicas, with_offers=True)
+        rights = may_propose(boot_id, found, core.replicas, with_offers=True)
         usual, their_values, rest = loops.admit_all(found, rights, entries, values, ballot)
         after = acceptor.accept_all(usual, ballot, their_values)  # nothing was read from the engine meanwhile
         others: list[int] = []
@@ -292,11 +292,11 @@ class AcceptReceiver:
                     core.isolation.isolate(key, error)
                 others.append(index)
         self._note(message, _ReceivedFlight(message.timelines, entries, found))
-        core.outbox.send(sender, AcceptedAll(message.number, life, pack_u32(others)), after)
+        core.outbox.send(sender, AcceptedAll(message.number, boot_id, pack_u32(others)), after)
 
     def _note(self, message: Accepts, received: _ReceivedFlight) -> None:
-        if (message.life, message.number) not in self._received:
-            self._received[message.life, message.number] = received
+        if (message.boot_id, message.number) not in self._received:
+            self._received[message.boot_id, message.number] = received
             self._entries_kept += len(received.entries)
             while self._entries_kept > MAX_ENTRIES_KEPT:
                 _, oldest = self._received.popitem(last=False)
@@ -304,12 +304,12 @@ class AcceptReceiver:
 
     def on_chosen_all(self, sender: int, message: ChosenAll, now: float) -> None:
         """Apply the accepted entries of a flight, and fetch the others."""
-        received = self._received.pop((message.life, message.number), None)
+        received = self._received.pop((message.boot_id, message.number), None)
         if received is None:
-            self.core.outbox.send(sender, Unheard(message.number, message.life))
+            self.core.outbox.send(sender, Unheard(message.number, message.boot_id))
             return
         self._entries_kept -= len(received.entries)
-        ballot = 0, message.life
+        ballot = 0, message.boot_id
         for index in self.acceptor.choose_all(received.found, received.entries, ballot):
             if bucket_of(received.timelines[index]) not in self.core.owned:
                 continue  # it has moved to another group since: a new meta row could outlast the deletion of its rows
@@ -332,9 +332,9 @@ class _ReceivedFlight(NamedTuple):
 
 
 def is_sound(message: Accepts) -> bool:
-    """Return whether the columns of a message are consistent, and its life is a possible one."""
+    """Return whether the columns of a message are consistent, and its boot is a possible one."""
     count = len(message.timelines)
-    if min(message.life) < 0 or max(message.life) >= MAX_ENTRY:
+    if min(message.boot_id) < 0 or max(message.boot_id) >= MAX_ENTRY:
         return False
     if not 8 * count == len(message.entries) == len(message.written):
         return False

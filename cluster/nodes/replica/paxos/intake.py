@@ -226,7 +226,7 @@ class Intake:
             return range(len(columns.seen))
         kinds, keys = message.kinds, message.keys
         appends: dict[int, ItemPosition] = {}
-        rights = may_propose(core.life, found, core.replicas, with_offers=core.makes_offers)
+        rights = may_propose(core.boot_id, found, core.replicas, with_offers=core.makes_offers)
         try:
             core.ids.load(found, message.request_ids)
             if APPEND in kinds:
@@ -253,8 +253,8 @@ class Intake:
 
     def _by_right(self, found: list[Timeline | None], indices: list[int]) -> list[tuple[list[int], bool]]:
         """Split the indices of claimed timelines into those proposed by right (False) and offers (True)."""
-        life, timelines = self.core.life, cast("list[Timeline]", found)
-        offers = [index for index in indices if must_offer(life, timelines[index])]
+        boot_id, timelines = self.core.boot_id, cast("list[Timeline]", found)
+        offers = [index for index in indices if must_offer(boot_id, timelines[index])]
         by_right = sorted(set(indices).difference(offers)) if offers else indices
         return [(part, is_offer) for part, is_offer in ((by_right, False), (offers, True)) if part]
 

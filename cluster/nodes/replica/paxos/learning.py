@@ -93,7 +93,7 @@ class Learning:
         """Return the response, and the engine batch that must be durable before it is sent."""
         quarantine, unknown = self.core.quarantine, list[bytes]()
         self.core.meta_rows.save_all()
-        answer = AcceptedList([], b"", [], [], [], DONE, b"", self.core.life)
+        answer = AcceptedList([], b"", [], [], [], DONE, b"", self.core.boot_id)
         chosen: list[int] = []
         size, after = 0, self.core.copied_batch
         first = message.cursor or bucket_prefix(max(message.bucket, 0))
@@ -186,7 +186,7 @@ class Learning:
         """Take over the peer's promise as this replica's own, and its accepted value as knowledge."""
         assert timeline.proposal is None, "a learner must not propose"
         if timeline.chosen > wanted.chosen:
-            return  # decided meanwhile, without any vote of the lost life
+            return  # decided meanwhile, without any vote of the lost boot
         if wanted.accepted > timeline.accepted and wanted.value is not None:
             self.acceptor.learn(timeline, wanted.accepted, wanted.value)
         promised = max(wanted.promised, wanted.accepted)
@@ -199,7 +199,7 @@ class Learning:
         return self.core.engine.get(LEARNING_KEY) is not None
 
     def begin(self) -> None:
-        """Record that copying has begun, unless an earlier life has done so."""
+        """Record that copying has begun, unless an earlier boot has done so."""
         if not self.has_begun:
             self.core.engine.put(LEARNING_KEY, _encoder.encode({}))
 

@@ -105,7 +105,7 @@ class ChosenNotices:
         for key, (entry, ballot) in unsent.entries.items():
             notices.append(Chosen(key, entry, ballot))
         for number in unsent.flights:
-            notices.append(ChosenAll(number, self.core.life))
+            notices.append(ChosenAll(number, self.core.boot_id))
         unsent.entries.clear()
         unsent.flights.clear()
         if all(map(_NOTHING.__eq__, self._unsent.values())):

@@ -18,7 +18,7 @@ from ....model.messages import (
     Promise,
     State,
     Value,
-    life_of,
+    boot_id_of,
     round_of,
 )
 from ..state.replica_state import MAX_ENTRY
@@ -54,7 +54,7 @@ def is_sound(message: PeerMessage) -> bool:
 
 
 def _is_real(ballot: Ballot) -> bool:
-    return 0 <= round_of(ballot) < MAX_ENTRY and min(life_of(ballot)) >= 0 and max(life_of(ballot)) < MAX_ENTRY
+    return 0 <= round_of(ballot) < MAX_ENTRY and min(boot_id_of(ballot)) >= 0 and max(boot_id_of(ballot)) < MAX_ENTRY
 
 
 def parts_of(messages: list[PeerMessage], max_bytes: int) -> list[list[PeerMessage]]:

@@ -6,11 +6,11 @@ A timeline has one open proposal at a time; requests that arrive meanwhile wait 
     PREPARE -> ACCEPT -> chosen
     PREPARE or ACCEPT, rejected -> BACKOFF -> PREPARE with a higher round
 
-The right to round 0 of entry e is *not stored*: this life has it if it is the origin of chosen entry e-1 and its own
+The right to round 0 of entry e is *not stored*: this boot has it if it is the origin of chosen entry e-1 and its own
 acceptor has neither promised nor accepted anything for e. Using it first writes the acceptance of this replica, so it
-can't be used twice; a restart changes the life, so the right ends with the process. At e = 1 nothing in memory shows
-whether an earlier life has sent a value, so there this replica's acceptance is durable before anything is sent.
-A later life of the same replica *offers* its value in round 0 instead: see `round_zero.py`.
+can't be used twice; a restart changes the boot, so the right ends with the process. At e = 1 nothing in memory shows
+whether an earlier boot has sent a value, so there this replica's acceptance is durable before anything is sent.
+A later boot of the same replica *offers* its value in round 0 instead: see `round_zero.py`.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from ....model.messages import (
     Accepted,
     AcceptedAll,
     Ballot,
-    Life,
+    BootId,
     Nack,
     Prepare,
     Promise,
     Value,
-    life_of,
+    boot_id_of,
     replica_of,
     round_of,
     unpack_u32,
@@ -167,8 +167,8 @@ class Proposer:
         if timeline.waiting and self._has_right(timeline):
             value = self.values.form(timeline, self.core.first_ballot, now)
             if value is not None:
-                timeline.proposal = Proposal(entry, (0, self.core.life), ACCEPT, 0.0)
-                timeline.proposal.is_offer = must_offer(self.core.life, timeline)
+                timeline.proposal = Proposal(entry, (0, self.core.boot_id), ACCEPT, 0.0)
+                timeline.proposal.is_offer = must_offer(self.core.boot_id, timeline)
                 self._send_accept(timeline, timeline.proposal, value, now)
                 return
             if timeline.proposal is not None:
@@ -179,14 +179,14 @@ class Proposer:
         self._send_prepare(timeline, timeline.proposal, now)
 
     def _has_right(self, timeline: Timeline) -> bool:
-        """Return whether this life may propose the next entry in round 0; see the module's docstring."""
+        """Return whether this boot may propose the next entry in round 0; see the module's docstring."""
         if not timeline.is_unused():
             return False
-        return may_propose(self.core.life, [timeline], self.core.replicas, with_offers=self.core.makes_offers)[0]
+        return may_propose(self.core.boot_id, [timeline], self.core.replicas, with_offers=self.core.makes_offers)[0]
 
     def _send_prepare(self, timeline: Timeline, proposal: Proposal, now: float) -> None:
         number = max(round_of(timeline.promised), round_of(timeline.accepted), round_of(proposal.ballot), 0) + 1
-        proposal.ballot = (number, self.core.life)
+        proposal.ballot = (number, self.core.boot_id)
         proposal.phase = PREPARE
         self.accept_sender.leave(proposal)
         proposal.promises = proposal.votes = NO_VOTES
@@ -203,7 +203,7 @@ class Proposer:
         if not self._may_vote(timeline, proposal, now):
             return
         if round_of(proposal.ballot) == 0:
-            assert timeline.accepted == NO_BALLOT and value.origin == self.core.life, "The right to round 0"
+            assert timeline.accepted == NO_BALLOT and value.origin == self.core.boot_id, "The right to round 0"
         proposal.phase = ACCEPT
         proposal.value = value
         proposal.votes = NO_VOTES
@@ -250,13 +250,13 @@ class Proposer:
 
     # ---- responses of peers
 
-    def on_promise(self, timeline: Timeline, sender: int, life: Life, message: Promise, now: float) -> None:
+    def on_promise(self, timeline: Timeline, sender: int, boot_id: BootId, message: Promise, now: float) -> None:
         """Count a promise; with a majority of them, send Accepts with the value that the promises require."""
         proposal = timeline.proposal
         if not self._is_about(proposal, message.entry, message.ballot, PREPARE):
             return
         assert proposal is not None
-        proposal.promises = {**proposal.promises, sender: PromiseOfPeer(message.accepted, message.value, life)}
+        proposal.promises = {**proposal.promises, sender: PromiseOfPeer(message.accepted, message.value, boot_id)}
         if not self._is_majority(proposal.promisers):
             return
         accepted, value, _ = max(proposal.promises.values(), key=lambda promise: promise.accepted)
@@ -281,14 +281,14 @@ class Proposer:
         else:
             self._send_accept(timeline, proposal, own, now)
 
-    def on_accepted(self, timeline: Timeline, sender: int, life: Life, message: Accepted, now: float) -> None:
+    def on_accepted(self, timeline: Timeline, sender: int, boot_id: BootId, message: Accepted, now: float) -> None:
         """Count a vote; with a majority of them the entry is chosen."""
         proposal = timeline.proposal
         if not self._is_about(proposal, message.entry, message.ballot, ACCEPT):
             return
         assert proposal is not None
         assert sender != self.core.replica or not proposal.is_open_offer, "An offer is no vote"
-        proposal.votes = {**proposal.votes, sender: life}
+        proposal.votes = {**proposal.votes, sender: boot_id}
         if proposal.flight is not None:
             proposal.flight.mixed = True
         if not self._is_majority(self._votes_of(proposal)):
@@ -322,7 +322,7 @@ class Proposer:
         self._set_due(timeline, proposal, now)
 
     @staticmethod
-    def _votes_of(proposal: Proposal) -> Mapping[int, Life]:
+    def _votes_of(proposal: Proposal) -> Mapping[int, BootId]:
         return proposal.votes if proposal.flight is None else {**proposal.flight.votes, **proposal.votes}
 
     def _choose(self, timeline: Timeline, proposal: Proposal) -> None:
@@ -335,30 +335,30 @@ class Proposer:
             assert proposal.value is not None
             self.acceptor.install(timeline, proposal.ballot, proposal.value)
 
-    def on_accepted_all(self, sender: int, life: Life, message: AcceptedAll, now: float) -> None:
+    def on_accepted_all(self, sender: int, boot_id: BootId, message: AcceptedAll, now: float) -> None:
         """Count a vote for all entries of a flight but those in `others`, which are answered separately."""
-        flight = self.accept_sender.find(message.number) if message.life == self.core.life else None
+        flight = self.accept_sender.find(message.number) if message.boot_id == self.core.boot_id else None
         if flight is None:
             return  # already decided, or so old that its entries are resent one by one
         others = set(unpack_u32(message.others))
         if not others:
-            self._count(flight, sender, life, now)
+            self._count(flight, sender, boot_id, now)
             return
         for index, (timeline, proposal) in enumerate(flight.members()):
             if index not in others and timeline.proposal is proposal:
-                vote = Accepted(timeline.key, proposal.entry, (0, self.core.life))
-                self._count_one(timeline, sender, life, vote, now)
+                vote = Accepted(timeline.key, proposal.entry, (0, self.core.boot_id))
+                self._count_one(timeline, sender, boot_id, vote, now)
 
-    def _count_one(self, timeline: Timeline, sender: int, life: Life, vote: Accepted, now: float) -> None:
+    def _count_one(self, timeline: Timeline, sender: int, boot_id: BootId, vote: Accepted, now: float) -> None:
         """Count a vote for one entry of a flight, and keep its error from affecting the others."""
         try:
-            self.on_accepted(timeline, sender, life, vote, now)
+            self.on_accepted(timeline, sender, boot_id, vote, now)
         except Exception as error:
             self.core.isolation.isolate(timeline.key, error)
 
-    def _count(self, flight: Flight, sender: int, life: Life, now: float) -> None:
+    def _count(self, flight: Flight, sender: int, boot_id: BootId, now: float) -> None:
         """Count a vote for all entries of a flight; with a majority of them all are chosen."""
-        flight.votes[sender] = life
+        flight.votes[sender] = boot_id
         chosen = self._is_majority(flight.votes)
         if flight.is_offer and not chosen:
             self._await_second_peer(list(flight.waiting()), flight.sent_at, now)
@@ -388,7 +388,7 @@ class Proposer:
         for timeline, proposal in list(flight.waiting()):
             if proposal.votes:  # the proposal's own votes may make a majority with these
                 vote = Accepted(timeline.key, proposal.entry, proposal.ballot)
-                self._count_one(timeline, sender, life, vote, now)
+                self._count_one(timeline, sender, boot_id, vote, now)
 
     def on_nack(self, timeline: Timeline, message: Nack, now: float) -> None:
         """Back off for a random time whose bound doubles, then prepare a higher round."""
@@ -404,9 +404,9 @@ class Proposer:
         timeline.backoff_s = min(max(timeline.backoff_s * 2, settings.backoff_s), settings.backoff_max_s)
         proposal.phase = BACKOFF
         self.accept_sender.leave(proposal)
-        proposal.ballot = (max(round_of(proposal.ballot), round_of(against)), self.core.life)
+        proposal.ballot = (max(round_of(proposal.ballot), round_of(against)), self.core.boot_id)
         proposal.due = now + self.core.rng.uniform(0, timeline.backoff_s)
-        if round_of(against) and replica_of(life_of(against)) != self.core.replica:
+        if round_of(against) and replica_of(boot_id_of(against)) != self.core.replica:
             # Else each would interrupt the other for ever. The wait ends when the entry is chosen.
             proposal.due += _FLUSHES_PER_PROPOSAL * self.slow_flush_s
         self.core.counters.add("backoffs")
@@ -418,13 +418,17 @@ class Proposer:
             proposal is not None and proposal.entry == entry and proposal.ballot == ballot and proposal.phase == phase
         )
 
-    def _is_majority(self, votes: Mapping[int, Life]) -> bool:
+    def _is_majority(self, votes: Mapping[int, BootId]) -> bool:
         return len(self._current(votes)) >= self.core.majority
 
-    def _current(self, votes: Mapping[int, Life]) -> list[int]:
-        """Return the replicas whose vote was given by their latest life: between two lives one may lose its votes."""
-        lives = self.core.lives
-        return [replica for replica, life in votes.items() if replica == self.core.replica or life == lives[replica]]
+    def _current(self, votes: Mapping[int, BootId]) -> list[int]:
+        """Return the replicas whose vote was given by their latest boot: between two boots one may lose its votes."""
+        boot_ids = self.core.boot_ids
+        return [
+            replica
+            for replica, boot_id in votes.items()
+            if replica == self.core.replica or boot_id == boot_ids[replica]
+        ]
 
     @property
     def has_pending_work(self) -> bool:
@@ -445,23 +449,23 @@ class Proposer:
         if not ready:
             return
         self._own_votes = [vote for vote in self._own_votes if vote.batch > self.core.durable]
-        life = self.core.life
+        boot_id = self.core.boot_id
         for _, key, entry, ballot, phase in ready:
             if phase == OFFER:
                 continue
             if phase == FLIGHT:
                 flight = self.accept_sender.find(entry)
                 if flight is not None:
-                    self._count(flight, self.core.replica, life, now)
+                    self._count(flight, self.core.replica, boot_id, now)
                 continue
             try:
                 timeline = self.core.timelines.of(key)
                 if phase == ACCEPT:
-                    self.on_accepted(timeline, self.core.replica, life, Accepted(key, entry, ballot), now)
+                    self.on_accepted(timeline, self.core.replica, boot_id, Accepted(key, entry, ballot), now)
                 elif timeline.chosen + 1 == entry:
                     value = self.acceptor.accepted_value(timeline)
                     promise = Promise(key, entry, ballot, timeline.accepted, value)
-                    self.on_promise(timeline, self.core.replica, life, promise, now)
+                    self.on_promise(timeline, self.core.replica, boot_id, promise, now)
             except Exception as error:
                 self.core.isolation.isolate(key, error)
 

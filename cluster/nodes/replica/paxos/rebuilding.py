@@ -24,7 +24,7 @@ from collections.abc import Mapping
 from ....errors import Unavailable
 from ....model.blocks.link import evict_up_to
 from ....model.keys import bucket_of, owner_in, split_item_key, system_timeline, table_in, timeline_hash
-from ....model.messages import PUT, AskRemainingRows, ItemCounts, Life, RemainingRows, Remains
+from ....model.messages import PUT, AskRemainingRows, BootId, ItemCounts, RemainingRows, Remains
 from ....model.timelines.deleted_spans import DeletedSpans, is_deleted, joined
 from ....model.timelines.id_kinds import LAST_STAMP
 from ..state.accepted_losses import LEAST_FENCE, AcceptedLosses
@@ -120,7 +120,7 @@ class Rebuild:
 
     # ---- collecting
 
-    def requests(self, lives: Mapping[int, Life]) -> dict[int, AskRemainingRows]:
+    def requests(self, boot_ids: Mapping[int, BootId]) -> dict[int, AskRemainingRows]:
         """Return what to ask next, by replica; nothing at the end."""
         if self._cursor is None and not self._receipts_after:
             return {}
@@ -130,7 +130,7 @@ class Rebuild:
             up_to = 0 if self._cursor is None else self._up_to[replica]
             receipts_after = self._receipts_after.get(replica)
             cursor = self._cursor or b""
-            requests[replica] = AskRemainingRows(lives[replica], self._key, above, up_to, cursor, receipts_after)
+            requests[replica] = AskRemainingRows(boot_ids[replica], self._key, above, up_to, cursor, receipts_after)
         return requests
 
     def has_links_of(self, answers: Mapping[int, RemainingRows], now: float) -> bool:

@@ -9,7 +9,7 @@ The entries that wait for consumer groups (`state/kept_changes.py`) are such fac
 
 from __future__ import annotations
 
-from ....model.messages import NO_BALLOT, NO_LIFE, CopiedReceipts, Fetch, State
+from ....model.messages import NO_BALLOT, NO_BOOT_ID, CopiedReceipts, Fetch, State
 from ..state.core import Core
 from ..state.kept_changes import bytes_of
 from ..state.receipts import DELETED_ONE, decode_receipt, popped_key, receipt_key
@@ -73,7 +73,7 @@ class ReceiptCopies:
     def send_alone(self, timeline: Timeline, peer: int, receipts: CopiedReceipts) -> None:
         """Send receipts that are not the last ones."""
         if self._core.outbox.has_room(receipts.nbytes(), timeline.last_write_batch):
-            piece = State(timeline.key, timeline.chosen, NO_BALLOT, NO_LIFE, 0, 0, [], b"", b"", [], [])
+            piece = State(timeline.key, timeline.chosen, NO_BALLOT, NO_BOOT_ID, 0, 0, [], b"", b"", [], [])
             piece.receipts = receipts
             self._core.outbox.send(peer, piece, timeline.last_write_batch)
 
@@ -85,7 +85,7 @@ class ReceiptCopies:
     def take(self, timeline: Timeline, sender: int, receipts: CopiedReceipts, now: float) -> bool:
         """Write receipts. Return whether their state can be taken; if not, the next ones are requested."""
         core, key, known = self._core, timeline.key, self.complete_to(timeline)
-        has_gap = receipts.after > known  # it answers an earlier life, which had more
+        has_gap = receipts.after > known  # it answers an earlier boot, which had more
         new = [] if has_gap else [(version, row, popped) for version, row, popped in receipts.rows if version > known]
         assert not new or receipts.after <= known, "A replica has all receipts up to its version"
         put_receipts(core, key, new)

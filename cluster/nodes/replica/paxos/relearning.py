@@ -1,8 +1,8 @@
 """Relearning: how a voting replica gets back the timelines that a damaged block has taken from it (*pure*).
 
 For those it is a learner, and the argument of `learning.py` holds timeline by timeline. The block is removed between
-two lives, and proposers count only the votes of a replica's latest life. So once all peers have recorded the present
-life, no forgotten vote can decide anything more. Then, for each timeline:
+two boots, and proposers count only the votes of a replica's latest boot. So once all peers have recorded the present
+boot, no forgotten vote can decide anything more. Then, for each timeline:
 
 * If only items are lost, the replica's votes stand. It takes the state of any peer that is whole and not behind.
 * If its votes are lost, it needs those of all peers. It deletes its log, takes the state of a peer that is whole and
@@ -14,7 +14,7 @@ Otherwise the timeline has too few good copies, and stays lost until an operator
 is left (`rebuilding.py`). That is impossible for links: old ones would make the sink remove live files. It is also
 impossible without a meta row, or where a majority has lost these: versions and deletions are unknown then.
 
-The copies are kept out of the reach of everything else (`TimelineCache.relearned`). They are served by the next life,
+The copies are kept out of the reach of everything else (`TimelineCache.relearned`). They are served by the next boot,
 which also finds the maintenance that this one has skipped.
 """
 
@@ -121,7 +121,7 @@ class Batch:
 
 
 class Relearning:
-    """The work of one life, a batch at a time: `begin`, `advance` until nothing is left or arrives, `finish`.
+    """The work of one boot, a batch at a time: `begin`, `advance` until nothing is left or arrives, `finish`.
 
     `deleted_rows`: how many it has deleted so far.
     """
@@ -156,10 +156,10 @@ class Relearning:
         """Plan the first batch of a range, which must not have a bucket whose rows are being moved.
 
         `lists`: by peer, from `low` on, of the same placement, and asked for after all these peers had recorded this
-        life.
+        boot.
         """
         core = self._core
-        assert all(answer.life == core.lives.get(peer) for peer, answer in lists.items()), "Relearning"
+        assert all(answer.boot_id == core.boot_ids.get(peer) for peer, answer in lists.items()), "Relearning"
         high = min([high, *map(end_of_list, lists.values())])
         naming = [*_NAMING, kinds.ACCEPTED_LOSS] if self.accepted.has_any else _NAMING
         merged = heapq.merge(*(timelines_with_rows(core.engine, kind, low, high) for kind in naming))

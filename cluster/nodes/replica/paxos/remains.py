@@ -18,7 +18,7 @@ from ....model.keys import (
     system_timeline,
     table_in,
 )
-from ....model.messages import PUT, AskRemainingRows, AskRemains, Fetch, Life, OpenEntry, RemainingRows, Remains
+from ....model.messages import PUT, AskRemainingRows, AskRemains, BootId, Fetch, OpenEntry, RemainingRows, Remains
 from ..state.accepted_losses import LEAST_FENCE
 from ..state.core import Core
 from ..state.receipts import encode_receipt, popped_key
@@ -49,7 +49,7 @@ def read_remains(catch_up: CatchUp, message: AskRemains) -> Remains:
         raise InvalidRequest(f"malformed AskRemains: no version jumps to {message.fence}")
     core = catch_up.core
     key = message.timeline
-    timeline = _as_far_as_known(core, message.life, key)
+    timeline = _as_far_as_known(core, message.boot_id, key)
     is_whole = not core.quarantine.has_lost(key)
     knows_log = not covers(core.quarantine.lost.votes, key)
     open_entry = None
@@ -78,7 +78,7 @@ def read_remains(catch_up: CatchUp, message: AskRemains) -> Remains:
 
 def read_remaining_rows(core: Core, message: AskRemainingRows) -> RemainingRows:
     """Return a slice of the rows, which ends with an item. Raises InvalidRequest or Unavailable."""
-    timeline = _as_far_as_known(core, message.life, message.timeline)
+    timeline = _as_far_as_known(core, message.boot_id, message.timeline)
     prefix = rows_prefix(timeline.key)
     newest: dict[bytes, tuple[bytes, bytes]] = {}
     budget = SliceBudget(core.settings)
@@ -108,11 +108,11 @@ def has_items_of_applications(key: bytes) -> bool:
     return not (is_internal(table) or is_parts_table(table))
 
 
-def _as_far_as_known(core: Core, life: Life, key: bytes) -> Timeline:
+def _as_far_as_known(core: Core, boot_id: BootId, key: bytes) -> Timeline:
     """Return a timeline. A damaged log counts for nothing: it may have records that were replaced."""
     if not has_right_bucket(key, core.buckets) or is_system(key):
         raise InvalidRequest(f"{key!r} is no timeline that can be rebuilt")
-    if life != core.life or bucket_of(key) not in core.owned:
+    if boot_id != core.boot_id or bucket_of(key) not in core.owned:
         raise Unavailable(f"replica {core.replica} has restarted, or moves buckets")
     core.quarantine.require_free(system_timeline(bucket_of(key)))
     if not core.quarantine.has_lost(key):

@@ -47,7 +47,7 @@ class FrozenReplica:
         core = Core(
             replica=live.replica,
             replicas=live.replicas,
-            life=live.life,
+            boot_id=live.boot_id,
             buckets=live.buckets,
             engine=self.rows,
             settings=replace(live.settings, timelines_in_memory=0),
@@ -152,7 +152,7 @@ class FrozenReplica:
 
 
 class Cuts:
-    """The cuts of one life of a replica, by name. Its node begins and ends them: see `storage/cut_keeper.py`."""
+    """The cuts of one boot of a replica, by name. Its node begins and ends them: see `storage/cut_keeper.py`."""
 
     def __init__(self) -> None:
         self.open: dict[str, FrozenReplica] = {}

@@ -77,7 +77,7 @@ class DigestIndex:
         versions = pack_i64([-1 if one.digest is None else one.version for one in found])
         systems, digests = pack_i64([one.system_version for one in found]), [one.digest or _NONE for one in found]
         columns = keys[: page.done], versions, systems, b"".join(digests)
-        answer = Digests(*columns, bucket_of(rest) if rest else -1, rest, self.core.life, donor_of(self.core))
+        answer = Digests(*columns, bucket_of(rest) if rest else -1, rest, self.core.boot_id, donor_of(self.core))
         answer.wiped = pack_i64([one.wiped for one in found])
         self.core.counters.add("digests", len(found))
         return answer, max([self.core.copied_batch, *(one.last_write_batch for one in found)])

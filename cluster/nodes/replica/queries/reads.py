@@ -43,7 +43,7 @@ from ....model.messages import (
     Open,
     Same,
     Versions,
-    life_of,
+    boot_id_of,
     pack_i64,
     pack_u32,
     unpack_i64,
@@ -679,4 +679,4 @@ class Reads:
 def _open(index: int, timeline: Timeline) -> Open:
     """Return the open entry of a timeline: a vote of this replica, or one without a round, which proves nothing."""
     is_vote = not (timeline.learned or open_jump(timeline))
-    return Open(index, timeline.accepted if is_vote else (-1, life_of(timeline.accepted)))
+    return Open(index, timeline.accepted if is_vote else (-1, boot_id_of(timeline.accepted)))

@@ -37,7 +37,7 @@ from ....model.messages import (
     RowFacts,
     TimelineFacts,
     WindowFacts,
-    life_of,
+    boot_id_of,
 )
 from ....model.timelines.deleted_spans import is_deleted
 from ....model.timelines.heads import length_of
@@ -273,4 +273,4 @@ def _open(timeline: Timeline) -> Ballot:
     """Return the ballot of the open entry; its round is -1 if the entry was learned, and is not a vote."""
     if timeline.accepted == NO_BALLOT:
         return NO_BALLOT
-    return (-1, life_of(timeline.accepted)) if timeline.learned else timeline.accepted
+    return (-1, boot_id_of(timeline.accepted)) if timeline.learned else timeline.accepted

@@ -118,7 +118,7 @@ class BucketSummaries:
         self._set_horizon_hash()
 
     def _set_horizon_hash(self) -> None:
-        self.horizon_hash = (_hash_of(self._core.life, self._moves) if self.moving else self._hash) or 1
+        self.horizon_hash = (_hash_of(self._core.boot_id, self._moves) if self.moving else self._hash) or 1
 
     def invalidate(self, bucket: int) -> None:
         """Record that the pending engine batch changes the bucket's system timeline, and has a task for it."""

@@ -71,7 +71,7 @@ class Expiry:
         return len(self._due)
 
     def load(self, place: bytes, horizon: int) -> None:
-        """Load a horizon that an earlier life has applied; the work that it caused is already recorded."""
+        """Load a horizon that an earlier boot has applied; the work that it caused is already recorded."""
         if horizon != MIN_TIMESTAMP:
             self._floors[place] = timestamp_floor(horizon)
 

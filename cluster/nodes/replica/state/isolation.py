@@ -1,4 +1,4 @@
-"""Decides whether an unexpected error ends the replica's life, or only puts a timeline into quarantine (*pure*)."""
+"""Decides whether an unexpected error ends the replica's boot, or only puts a timeline into quarantine (*pure*)."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ class Isolation:
         self.subject = b""  # the timeline that a query is reading, which is blamed for an error; b"" for none
 
     def can_isolate(self, error: Exception) -> bool:
-        """Return whether this life may go on after an error."""
+        """Return whether this boot may go on after an error."""
         return self.is_on and not self._core.is_half_written and not is_node_failure(error)
 
     def isolate(self, key: bytes, error: Exception) -> None:
-        """Put a timeline into quarantine after an error in work for it; raise the error if this life has to end.
+        """Put a timeline into quarantine after an error in work for it; raise the error if this boot has to end.
 
         Callers must not go on with the timeline's object.
         """
@@ -41,12 +41,12 @@ class Isolation:
             raise error
         if not added:
             return
-        self.is_on, self._core.is_half_written = False, True  # an error from here on ends the life
+        self.is_on, self._core.is_half_written = False, True  # an error from here on ends the boot
         self.drop(key, added)
         self.is_on, self._core.is_half_written = True, False
 
     def isolate_and_restart(self, key: bytes, error: Exception) -> NoReturn:
-        """Do the same as `isolate` in work on columns, which can't go on without a timeline: so this life ends."""
+        """Do the same as `isolate` in work on columns, which can't go on without a timeline: so this boot ends."""
         self._core.is_half_written = True
         self.isolate(key, error)
         raise error

@@ -11,7 +11,7 @@ asks at a start, every few seconds in between, and after an outage.
 | `N journal-read` | when a client has last read the journal, to within a share of `journal_keep_s` |
 | `N compared peer` | the `Position` in a peer's journal up to which this replica has all that the peer had |
 
-A row is in the same batch as the records that it describes, and positions grow with each life. So whatever survives a
+A row is in the same batch as the records that it describes, and positions grow with each boot. So whatever survives a
 crash is reported: a change that is on disk has a row on disk, and a position that a peer holds is never used for
 another row. A timeline is listed once per *generation*, which ends when a peer has received it, or after a few seconds.
 
@@ -124,18 +124,18 @@ class Journal:
     def __init__(self, core: ReplicaState, cache: TimelineCache, meta_rows: MetaRows, isolation: Isolation) -> None:
         self._core, self._cache, self._meta_rows, self._isolation = core, cache, meta_rows, isolation
         self._engine = core.engine
-        _, self._incarnation, boot = core.life
-        self._last: JournalOffset = (boot, 0)  # the last row, or the start of this life's rows
+        _, self._incarnation, boot = core.boot_id
+        self._last: JournalOffset = (boot, 0)  # the last row, or the start of this boot's rows
         self.pending: list[bytes] = []  # timelines to be listed in the next row
         self._noted: set[bytes] = set()  # timelines of the present generation
-        self.has_compared = False  # this life has once had all that a peer had
+        self.has_compared = False  # this boot has once had all that a peer had
         self._saves = 0
         self._acked: dict[int, JournalOffset] = {}
         self._facts = self._read_facts()
-        if self._facts.trimmed > self._last:  # by `cut_journal_below`, which can't know where this life begins
+        if self._facts.trimmed > self._last:  # by `cut_journal_below`, which can't know where this boot begins
             self._facts.trimmed = self._last
             self._put_facts()
-        # Rows of earlier lives from here on must be read back before a peer is answered.
+        # Rows of earlier boots from here on must be read back before a peer is answered.
         self._unread: JournalOffset | None = self._facts.settled if core.peers else None
         self._ends: deque[_End] = deque()
         self._aged = _START  # rows up to here are old enough to go
@@ -303,7 +303,7 @@ class Journal:
         if self._unread is None:
             return False
         names: set[bytes] = set()
-        rows = self._engine.scan(_after(self._unread), journal_key((boot_of(self._core.life), 0)))
+        rows = self._engine.scan(_after(self._unread), journal_key((boot_of(self._core.boot_id), 0)))
         self._unread = None
         for key, row in rows:
             names.update(_names_decoder.decode(row))
@@ -385,7 +385,7 @@ class Journal:
         return more
 
     def _old_enough(self) -> JournalOffset:
-        """Return the place up to which rows are old enough to go. Those of earlier lives age from the start."""
+        """Return the place up to which rows are old enough to go. Those of earlier boots age from the start."""
         ends, now_us, settings = self._ends, self._core.wall_us(), self._core.settings
         keep_us = settings.log_keep_s * 1e6
         if self._read_us and abs(now_us - self._read_us) < settings.journal_keep_s * 1e6 * (1 + 1 / AGE_STEPS):

@@ -22,7 +22,7 @@ from ....model.messages import (
     Ballot,
     Value,
     Write,
-    life_of,
+    boot_id_of,
     pack_i64,
     pack_u32,
     unpack_i64,
@@ -99,7 +99,7 @@ def claim_all(
     A common request puts or deletes items, and `Proposer` would immediately make an entry of it alone. Return the
     indices of the common ones, whose timelines have accepted `ballot` from here on, and of the others.
 
-    `rights`: whether round 0 of the next entry is open to the life that has this ballot.
+    `rights`: whether round 0 of the next entry is open to the boot that has this ballot.
     """
     message, seen, conditions, lows, kinds, keys = requests
     request_ids = message.request_ids
@@ -147,7 +147,7 @@ def propose_all(
     request_ids, contents, aliases, by_item = message.request_ids, message.values, message.aliases, message.by_item
     ballot, phase, due, is_offer = attempt.ballot, attempt.phase, attempt.due, attempt.is_offer
     values: list[Value] = []
-    total, origin = 0, life_of(ballot)
+    total, origin = 0, boot_id_of(ballot)
     for at, timeline in enumerate(timelines):
         index = indices[at]
         request_id, condition, low, high = request_ids[index], conditions[index], lows[index], lows[index + 1]
@@ -194,7 +194,13 @@ def flight_columns(values: list[Value]) -> tuple[bytes, bytes, bytes, bytes, byt
 def flight_values(message: Accepts, entries: list[int]) -> list[Value]:
     """Return the values in the columns of an `Accepts`."""
     written, id_counts, counts = unpack_i64(message.written), unpack_u32(message.id_counts), unpack_u32(message.counts)
-    origin, ids, kinds, keys, contents = message.life, message.request_ids, message.kinds, message.keys, message.values
+    origin, ids, kinds, keys, contents = (
+        message.boot_id,
+        message.request_ids,
+        message.kinds,
+        message.keys,
+        message.values,
+    )
     values: list[Value] = []
     high = id_at = 0
     for index, entry in enumerate(entries):

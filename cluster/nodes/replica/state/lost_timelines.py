@@ -1,7 +1,7 @@
 """The record of the timelines that damaged blocks have taken from a replica (*pure*).
 
 The fact `N lost` is a `Lost`. It is on disk before the block is removed (`upkeep/gaps.py`), and a timeline leaves it
-only when it is whole again (`paxos/relearning.py`). A life abstains for all that the record had when it began.
+only when it is whole again (`paxos/relearning.py`). A boot abstains for all that the record had when it began.
 """
 
 from __future__ import annotations

@@ -82,7 +82,7 @@ class MetaRows:
             else:
                 timeline.origin, timeline.ballot = record.origin, record.chosen_ballot
         if timeline.record is not None and self._versions.proves(timeline):
-            # The previous life had learnt that this entry is chosen, but the meta row that recorded it was lost.
+            # The previous boot had learnt that this entry is chosen, but the meta row that recorded it was lost.
             self._core.receipts.write([timeline])  # which may be lost too
             timeline.apply(timeline.record.chosen_ballot)
             if is_kept:

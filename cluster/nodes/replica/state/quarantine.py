@@ -1,12 +1,12 @@
 """What a replica has taken out of service after an unexpected error (*pure*).
 
 All replicas apply the same entries, so a bug that one entry triggers hits all of them, at every start. If that ended
-their lives, one call would stop a whole group. So only the timeline that the work was for goes into *quarantine*; if
+their boots, one call would stop a whole group. So only the timeline that the work was for goes into *quarantine*; if
 that is a system timeline, its bucket goes, since each read there depends on the links.
 
 For that timeline the replica behaves as if it had crashed: it drops what it has in memory, saves nothing of it, and
 neither votes nor answers. What is on disk is what a crash could have left, with one exception: an error between writes
-that belong together (`ReplicaState.is_half_written`). Then the pending batch must not reach the disk, so the life ends,
+that belong together (`ReplicaState.is_half_written`). Then the pending batch must not reach the disk, so the boot ends,
 and the next one begins with the quarantine in force. It is kept in memory only: a restart of the node tries again.
 
 The replica abstains in the same way for the timelines that it has lost in a damaged block (`lost_timelines.py`).
@@ -39,10 +39,10 @@ def is_node_failure(error: Exception) -> bool:
 
 
 class Quarantine:
-    """The quarantine of one node, through all lives of its replica.
+    """The quarantine of one node, through all boots of its replica.
 
     `keys`: the error, by timeline; a system timeline stands for its bucket. `maintenance`: the same by the name of
-    background work that belongs to no timeline. `lost`: what the present life has lost. `lost_keys`: all that is out of
+    background work that belongs to no timeline. `lost`: what the present boot has lost. `lost_keys`: all that is out of
     service for that.
     """
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Set
 from ....base.support.adaptive_timeout import AdaptiveTimeout
 from ....base.support.counters import Counters
 from ....base.support.majority import majority_of
-from ....model.messages import Ballot, Life, Value, incarnation_of, replica_of
+from ....model.messages import Ballot, BootId, Value, incarnation_of, replica_of
 from ....model.placement.bucket_set import BucketSet
 from .engine import Engine
 from .needs import Upcoming
@@ -37,7 +37,7 @@ class ReplicaState:
         *,
         replica: int,
         replicas: int,
-        life: Life,
+        boot_id: BootId,
         buckets: int,
         engine: Engine,
         settings: ReplicaSettings,
@@ -53,11 +53,11 @@ class ReplicaState:
         self.replicas = replicas
         self.majority = majority_of(replicas)
         self.peers = [r for r in range(replicas) if r != replica]
-        self.life = life  # of this process
-        self.first_ballot: Ballot = (0, life)  # of entries for which this life has the right to round 0
+        self.boot_id = boot_id  # of this process
+        self.first_ballot: Ballot = (0, boot_id)  # of entries for which this boot has the right to round 0
         self.makes_offers = True  # its node may forbid them; see `paxos/round_zero.py`
-        self.lives: dict[int, Life] = {}  # the latest that is known of each peer
-        self._incarnations = [incarnation_of(life) if number == replica else 0 for number in range(replicas)]
+        self.boot_ids: dict[int, BootId] = {}  # the latest that is known of each peer
+        self._incarnations = [incarnation_of(boot_id) if number == replica else 0 for number in range(replicas)]
 
         # What its node provides, so that the protocol itself has no I/O, clock or chance.
         self.engine = engine
@@ -100,10 +100,10 @@ class ReplicaState:
         """Return the greatest incarnation that this replica has seen of each replica, by number; 0 for none."""
         return self._incarnations.copy()
 
-    def know_life(self, life: Life) -> None:
-        """Set the greatest life of a peer."""
-        self.lives[replica_of(life)] = life
-        self._incarnations[replica_of(life)] = incarnation_of(life)
+    def know_boot_id(self, boot_id: BootId) -> None:
+        """Set the greatest boot of a peer."""
+        self.boot_ids[replica_of(boot_id)] = boot_id
+        self._incarnations[replica_of(boot_id)] = incarnation_of(boot_id)
 
     def touch(self, timeline: Timeline) -> int:
         """Record that the pending engine batch holds state of this timeline; return the batch's number."""

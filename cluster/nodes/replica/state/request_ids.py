@@ -82,7 +82,7 @@ class RequestIds:
     def _fill(self, timeline: Timeline, records: Iterable[tuple[int, bytes]]) -> None:
         """Add the ids of numbered records.
 
-        If the timeline's stamp is unknown, they must be its whole log, since a later life may have a greater W.
+        If the timeline's stamp is unknown, they must be its whole log, since a later boot may have a greater W.
         """
         logged: list[bytes] = []
         for entry, encoded in records:

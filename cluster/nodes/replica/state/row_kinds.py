@@ -87,7 +87,7 @@ JOURNAL = _kind(b"J", Trait.OF_REPLICA, Damage.OWN_RULE)
 TRIM_QUEUE = _kind(b"T", Trait.OF_REPLICA, Damage.OWN_RULE)
 # `Y timeline`: an operator has accepted its loss, and not all that follows is done, see `accepted_losses.py`.
 ACCEPTED_LOSS = _kind(b"Y", Trait.OF_REPLICA, Damage.OWN_RULE)
-# `N name`: facts of the replica itself, such as its identity, and the greatest life seen of each peer.
+# `N name`: facts of the replica itself, such as its identity, and the greatest boot seen of each peer.
 FACT = _kind(b"N", Trait.OF_REPLICA, Damage.OWN_RULE)
 
 

@@ -16,7 +16,7 @@ from ....model.keys import ITEM_KEY_END as ITEM_KEY_END
 from ....model.keys import ROW_HEAD_BYTES as ROW_HEAD_BYTES
 from ....model.keys import TIMESTAMP_BYTES as TIMESTAMP_BYTES
 from ....model.keys import VERSION_BYTES as VERSION_BYTES
-from ....model.messages import DELETE, ERASE, NO_BALLOT, NO_LIFE, PUT, WIPE, Ballot, Life, life_of, round_of
+from ....model.messages import DELETE, ERASE, NO_BALLOT, NO_BOOT_ID, PUT, WIPE, Ballot, BootId, boot_id_of, round_of
 from ....model.timelines.deleted_spans import DeletedSpans, decode_spans, encode_spans
 from ....model.timelines.id_kinds import LAST_STAMP
 from ....model.timelines.version_bases import Jump
@@ -48,7 +48,7 @@ class Record(msgspec.Struct, array_like=True, gc=False):
     """
 
     ballot: Ballot
-    origin: Life
+    origin: BootId
     written: int
     request_ids: list[bytes]
     kinds: bytes
@@ -92,7 +92,7 @@ class TimelineMeta(msgspec.Struct):
     checked: int = 0
     forgotten: int = 0
     written: int = 0
-    origin: Life = NO_LIFE
+    origin: BootId = NO_BOOT_ID
     ballot: Ballot = NO_BALLOT
     stamp: int = LAST_STAMP
     deletions: bytes = b""
@@ -105,11 +105,11 @@ class TimelineMeta(msgspec.Struct):
             return _SHORT.pack(-self.chosen) + _record_encoder.encode(
                 (*rest, self.deletions) if self.deletions else rest
             )
-        entry, (number, life) = self.promised_entry, self.promised
-        if not entry and self.log_low <= self.chosen and life_of(self.ballot) == self.origin and _fits(self.ballot):
-            entry, (number, life) = -1 - self.stamp, self.ballot
+        entry, (number, boot_id) = self.promised_entry, self.promised
+        if not entry and self.log_low <= self.chosen and boot_id_of(self.ballot) == self.origin and _fits(self.ballot):
+            entry, (number, boot_id) = -1 - self.stamp, self.ballot
         log = self.log_split, self.log_bytes
-        row = _META.pack(self.chosen, self.floor, self.log_low, self.wiped, entry, number, *life, *log)
+        row = _META.pack(self.chosen, self.floor, self.log_low, self.wiped, entry, number, *boot_id, *log)
         if self.checked or self.forgotten or self.written:
             row += _MORE.pack(_MORE_TAG, self.checked, self.forgotten, self.written)
         if self.deletions:
@@ -127,13 +127,27 @@ class TimelineMeta(msgspec.Struct):
             meta.deletions = short.deletions
             return meta
         chosen, floor, log_low, wiped, entry, number, replica, incarnation, boot, split, size = _META.unpack_from(row)
-        life = replica, incarnation, boot
+        boot_id = replica, incarnation, boot
         if entry < 0:
             meta = cls(
-                chosen, floor, log_low, wiped, 0, NO_BALLOT, split, size, (), 0, 0, 0, life, (number, life), ~entry
+                chosen,
+                floor,
+                log_low,
+                wiped,
+                0,
+                NO_BALLOT,
+                split,
+                size,
+                (),
+                0,
+                0,
+                0,
+                boot_id,
+                (number, boot_id),
+                ~entry,
             )
         else:
-            meta = cls(chosen, floor, log_low, wiped, entry, (number, life), split, size)
+            meta = cls(chosen, floor, log_low, wiped, entry, (number, boot_id), split, size)
         if len(row) > (end := _META.size):
             if row.startswith(_MORE_TAG, end):
                 _, meta.checked, meta.forgotten, meta.written = _MORE.unpack_from(row, end)
@@ -152,7 +166,7 @@ class _ShortMeta(msgspec.Struct, array_like=True, gc=False):
     checked: int
     forgotten: int
     written: int
-    origin: Life
+    origin: BootId
     promised: Ballot | None
     deleted_spans: DeletedSpans
     deletions: bytes = b""
@@ -166,8 +180,8 @@ _WITHOUT_JUMP = b"\x97"  # seven fields: the last is stored only if it is set
 
 @lru_cache(maxsize=64)  # it is asked for each meta row, and a few ballots are in use
 def _fits(ballot: Ballot) -> bool:
-    """Return whether a ballot is one that a life can have used, and that a meta row can hold."""
-    return min(round_of(ballot), *life_of(ballot)) >= 0 and max(round_of(ballot), *life_of(ballot)) < 1 << 63
+    """Return whether a ballot is one that a boot can have used, and that a meta row can hold."""
+    return min(round_of(ballot), *boot_id_of(ballot)) >= 0 and max(round_of(ballot), *boot_id_of(ballot)) < 1 << 63
 
 
 def _summary_end(row: bytes, start: int) -> int:
@@ -225,7 +239,7 @@ def version_of(key: bytes) -> int:
     return int(_U64.unpack_from(key, len(key) - VERSION_BYTES)[0])
 
 
-def life_key(replica: int) -> bytes:
+def boot_id_key(replica: int) -> bytes:
     return FACT + b"life" + bytes((replica,))
 
 
@@ -290,7 +304,7 @@ def last_write(known: int, record: Record, now_us: int) -> int:
     return max(known, record.written or now_us)
 
 
-def ids_record(ballot: Ballot, origin: Life, request_ids: list[bytes], written: int) -> bytes:
+def ids_record(ballot: Ballot, origin: BootId, request_ids: list[bytes], written: int) -> bytes:
     """Return a record that stands for an entry of which only the request ids are known."""
     return encode_record(Record(ballot, origin, written, request_ids, b"", []))
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ....model.messages import ERASE, NO_BALLOT, NO_LIFE, WIPE, Accept, Ballot, Life, Prepare, Value, round_of
+from ....model.messages import ERASE, NO_BALLOT, NO_BOOT_ID, WIPE, Accept, Ballot, BootId, Prepare, Value, round_of
 from ....model.timelines.deleted_spans import DeletedSpan, DeletedSpans, is_deleted, last_version, span_of, with_span
 from ....model.timelines.fences import NO_GUARD
 from ....model.timelines.id_kinds import KEYED, STAMPED, stamp_of, without_holds
@@ -118,15 +118,15 @@ class SettleWaiter:
 
 
 class PromiseOfPeer(NamedTuple):
-    """What a replica had `accepted` when this `life` of it promised; NO_BALLOT and no `value` for nothing."""
+    """What a replica had `accepted` when this `boot_id` of it promised; NO_BALLOT and no `value` for nothing."""
 
     accepted: Ballot
     value: Value | None
-    life: Life
+    boot_id: BootId
 
 
 class Proposal(msgspec.Struct, eq=False):
-    """This replica's attempt to have `entry` decided. Votes are by replica, with the life that gave them.
+    """This replica's attempt to have `entry` decided. Votes are by replica, with the boot that gave them.
 
     `flight`: the flight in which it was sent, whose votes count for it too. `sent_at`: when it was sent on its own, 0
     for never. `is_offer`: this replica has stored the value, but not voted for it (`paxos/round_zero.py`).
@@ -137,7 +137,7 @@ class Proposal(msgspec.Struct, eq=False):
     phase: str
     due: float
     value: Value | None = None
-    votes: Mapping[int, Life] = NO_VOTES
+    votes: Mapping[int, BootId] = NO_VOTES
     promises: Mapping[int, PromiseOfPeer] = NO_VOTES
     resends: int = 0
     flight: Any = None  # Flight | None
@@ -145,8 +145,8 @@ class Proposal(msgspec.Struct, eq=False):
     is_offer: bool = False
 
     @property
-    def promisers(self) -> dict[int, Life]:
-        return {replica: promise.life for replica, promise in self.promises.items()}
+    def promisers(self) -> dict[int, BootId]:
+        return {replica: promise.boot_id for replica, promise in self.promises.items()}
 
     @property
     def is_open_offer(self) -> bool:
@@ -188,7 +188,7 @@ class IncomingState:
     needs_system: int = 0
     complete: bool = False
     ballot: Ballot = NO_BALLOT
-    origin: Life = NO_LIFE
+    origin: BootId = NO_BOOT_ID
     wiped: int = 0
     deleted_spans: DeletedSpans = ()
     request_ids: list[tuple[int, list[bytes]]] = field(default_factory=list)
@@ -258,7 +258,7 @@ class Timeline:
         # The last chosen entry, which is the timeline's version.
         self.chosen = meta.chosen
         self.ballot = meta.ballot  # at which it was chosen
-        self.origin = meta.origin  # the life that first proposed it, and so has the right to round 0 of the next
+        self.origin = meta.origin  # the boot that first proposed it, and so has the right to round 0 of the next
         # The engine batch that must be durable before this state may be reported to others.
         self.last_write_batch = 0
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence, Set
 
 from ....errors import InvalidRequest
 from ....model.keys import bucket_of, has_right_bucket, have_right_buckets, is_system
-from ....model.messages import NO_LIFE, Ballot
+from ....model.messages import NO_BOOT_ID, Ballot
 from . import loops
 from .held_messages import HeldMessages
 from .isolation import Isolation
@@ -22,7 +22,7 @@ TIMELINES_PER_SLICE = 1_000
 MAX_UNFLUSHED = 250  # timelines that an eviction passes over because their state is not durable
 
 _NO_META_ROW = TimelineMeta().encode()
-_NEVER: Ballot = (1 << 63, NO_LIFE)  # above all that are proposed, and more than a meta row can hold
+_NEVER: Ballot = (1 << 63, NO_BOOT_ID)  # above all that are proposed, and more than a meta row can hold
 
 
 class Timelines(OrderedDict[bytes, Timeline]):

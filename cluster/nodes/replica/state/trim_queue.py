@@ -110,7 +110,7 @@ class TrimQueue:
         return self._core.settings.log_keep_s * 1e6 / GENERATIONS
 
     def _last_name(self) -> bytes:
-        return visit_key(boot_of(self._core.life), self._number)
+        return visit_key(boot_of(self._core.boot_id), self._number)
 
     def _limit_generation(self, now_us: int) -> None:
         if self._generation is not None and (

@@ -15,7 +15,7 @@ any two stores. Therefore:
 
 * each row has a sequence word, odd while its entries move; an odd row is emptied when the memory is taken over;
 * marking dirty is one store of eight bytes, which is never torn;
-* the header names format, shape, seed and owner, and the life that last used it. Only the life that follows that one
+* the header names format, shape, seed and owner, and the boot that last used it. Only the boot that follows that one
   may take the memory over; otherwise everything is emptied. So neither another node, nor a folder restored from an old
   copy, nor a new incarnation finds anything in it.
 
@@ -42,10 +42,10 @@ ROW_BYTES = 8 + WAYS * (DIGEST_BYTES + 8)
 
 _WAYS = WAYS  # a number in C where this file is compiled, and then hidden from other modules
 _MAGIC = b"TTversion\x00\x00\x01"
-_HEADER = struct.Struct("<12sIQQ32sqq")  # magic, ways, rows, seed, owner, life, 1 if whole
+_HEADER = struct.Struct("<12sIQQ32sqq")  # magic, ways, rows, seed, owner, boot, 1 if whole
 _WHOLE = struct.Struct("<q")
-_LIFE_AT = struct.calcsize("<12sIQQ32s")
-_WHOLE_AT = _LIFE_AT + 8
+_BOOT_ID_AT = struct.calcsize("<12sIQQ32s")
+_WHOLE_AT = _BOOT_ID_AT + 8
 
 Ints = npt.NDArray[np.int64]
 Words = npt.NDArray[np.uint64]
@@ -55,12 +55,12 @@ Words = npt.NDArray[np.uint64]
 class CacheOwner:
     """Owner of the versions in a cache.
 
-    `name`: 32 bytes that no other owner has. `life`: number of the life that takes the memory over. `past`: that of the
-    one before it, None if there was none. `seed`: of the digests.
+    `name`: 32 bytes that no other owner has. `boot_id`: number of the boot that takes the memory over. `past`: that of
+    the one before it, None if there was none. `seed`: of the digests.
     """
 
     name: bytes
-    life: int
+    boot_id: int
     past: int | None
     seed: int
 
@@ -73,7 +73,7 @@ def rows_in(size_bytes: int) -> int:
 class VersionCache:
     """Versions in `memory`, a writable buffer with room for one row at least; other processes must not use it.
 
-    `warm`: entries that were taken over from the previous life. `entries`: in use.
+    `warm`: entries that were taken over from the previous boot. `entries`: in use.
     """
 
     def __init__(self, memory: memoryview | bytearray, owner: CacheOwner) -> None:
@@ -107,17 +107,17 @@ class VersionCache:
     # ------------------------------------------------------------ ownership of the memory
 
     def _take_over(self, owner: CacheOwner) -> None:
-        """Keep what the previous life has left, if it is complete and of this owner; otherwise empty everything."""
+        """Keep what the previous boot has left, if it is complete and of this owner; otherwise empty everything."""
         name = owner.name.ljust(32, b"\x00")
         head = (_MAGIC, WAYS, self.rows, owner.seed, name)
         found = _HEADER.unpack_from(self._memory)
         if owner.past is None or found != (*head, owner.past, 1):
-            _WHOLE.pack_into(self._memory, _WHOLE_AT, 0)  # first: if killed in the middle, the next life finds it empty
+            _WHOLE.pack_into(self._memory, _WHOLE_AT, 0)  # first: if killed in the middle, the next boot finds it empty
             self._sequence[:] = 0
             self._low[:] = 0
             self._high[:] = 0
             self._versions[:] = DIRTY
-            _HEADER.pack_into(self._memory, 0, *head, owner.life, 0)
+            _HEADER.pack_into(self._memory, 0, *head, owner.boot_id, 0)
             _WHOLE.pack_into(self._memory, _WHOLE_AT, 1)
             return
         torn = np.flatnonzero(self._sequence & np.uint64(1))
@@ -125,7 +125,7 @@ class VersionCache:
         self._high[torn] = 0
         self._versions[torn] = DIRTY
         self._sequence[torn] = 0
-        struct.pack_into("<q", self._memory, _LIFE_AT, owner.life)
+        struct.pack_into("<q", self._memory, _BOOT_ID_AT, owner.boot_id)
 
     # ------------------------------------------------------------ batches
 

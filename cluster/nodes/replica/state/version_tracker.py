@@ -7,8 +7,8 @@ It runs before anything is handed to the engine, before anything is sent, and be
 * it is clean again when that is chosen here and everything that was written of the timeline has been fsync'd.
 
 A clean entry is a vote: "I have applied exactly this version, durably, and accepted nothing after it" (see `votes.py`).
-It stays true in later lives, since nothing is accepted without that entry being marked first. So a life that finds
-entry e accepted on its disk, and a clean entry e in the cache, knows that e was chosen: the previous life had learnt
+It stays true in later boots, since nothing is accepted without that entry being marked first. So a boot that finds
+entry e accepted on its disk, and a clean entry e in the cache, knows that e was chosen: the previous boot had learnt
 it, and lost only the record of it. Without that a replica's answers would go back from e to e-1.
 """
 
@@ -28,7 +28,7 @@ SMALLEST_BYTES = HEADER_BYTES + 64 * ROW_BYTES
 
 
 class VersionTracker:
-    """The version cache of one life of a replica. `asked`, `known`: timelines looked up in it, and found in it."""
+    """The version cache of one boot of a replica. `asked`, `known`: timelines looked up in it, and found in it."""
 
     def __init__(self, cache: VersionCache | None) -> None:
         """`cache`: None for a small one in memory."""
@@ -85,7 +85,7 @@ class VersionTracker:
         self._waiting.clear()
 
     def proves(self, timeline: Timeline) -> bool:
-        """Return whether an earlier life knew that the open entry of a timeline, as it was just loaded, is chosen."""
+        """Return whether an earlier boot knew that the open entry of a timeline, as it was just loaded, is chosen."""
         return self.cache.look_up(timeline.digest)[0] == timeline.chosen + 1
 
     def clean_versions(self, digests: list[bytes]) -> list[int]:
@@ -125,7 +125,7 @@ class VersionTracker:
         return self.cache.peek(self.digest(timeline)) != DIRTY
 
     def status(self, where: str) -> VersionCacheStatus:
-        """Return statistics for display. `warm`: entries that were there when this life began."""
+        """Return statistics for display. `warm`: entries that were there when this boot began."""
         cache = self.cache
         return {
             "entries": cache.entries,

@@ -12,9 +12,9 @@ learner that has not asked anybody yet, and the argument of `paxos/learning.py` 
 | facts | deleted, except how far the visits of all timelines have come, and which tables have groups |
 | accepted losses | deleted: a fence says what the peer has not voted on |
 | journal | deleted, and marked as cut; or a peer that lags would find nothing to fetch here |
-| queue of visits | moved before all lives of this folder: a purge ends at the last row of its own life |
+| queue of visits | moved before all boots of this folder: a purge ends at the last row of its own boot |
 
-Rights to round 0 need nothing: they belong to lives, and a new incarnation can only offer.
+Rights to round 0 need nothing: they belong to boots, and a new incarnation can only offer.
 """
 
 from __future__ import annotations
@@ -49,12 +49,12 @@ class CopiedEngine(Engine, Protocol):
         """Delete the rows with low <= key < high, without leaving a tombstone of each for later scans to pass."""
 
 
-def core_between_lives(engine: CopiedEngine, buckets: int, wall_us: Callable[[], int]) -> Core:
+def core_between_boots(engine: CopiedEngine, buckets: int, wall_us: Callable[[], int]) -> Core:
     """Return a core with which to read and change the rows of an engine that no replica uses."""
     return Core(
         replica=0,
         replicas=1,
-        life=(0, 0, MAX_ENTRY),  # so that its visits are queued after those of the peer
+        boot_id=(0, 0, MAX_ENTRY),  # so that its visits are queued after those of the peer
         buckets=buckets,
         engine=engine,
         settings=ReplicaSettings(),
@@ -66,7 +66,7 @@ def core_between_lives(engine: CopiedEngine, buckets: int, wall_us: Callable[[],
 
 def adopt_rows(engine: CopiedEngine, record: CopyRecord, buckets: int, wall_us: Callable[[], int]) -> Iterator[float]:
     """Remove all that is the peer's own, and save `record`. Yields the share that is done after each slice."""
-    core = core_between_lives(engine, buckets, wall_us)
+    core = core_between_boots(engine, buckets, wall_us)
     yield from _drop_votes(core)
     yield from _renumber_visits(engine)
     for name, _ in engine.scan_once(FACT, end_of(FACT)):

@@ -2,7 +2,7 @@
 
 Once the block is removed, a gap lacks rows, and may have older ones that the block had replaced or deleted. So
 `note_gaps` records before that what must not be trusted, and `close_gaps` makes good afterwards what the replica can
-derive by itself. No life begins between the two.
+derive by itself. No boot begins between the two.
 
 | rows in a gap | consequence |
 |---|---|
@@ -40,7 +40,7 @@ from ..state.row_kinds import Damage, end_of
 from ..state.rows import TimelineMeta, log_key, prefix_end, rows_prefix, task_key, version_of
 from ..state.timeline import Timeline
 from ..state.trim_queue import SWEPT_KEY
-from .adoption import CopiedEngine, core_between_lives
+from .adoption import CopiedEngine, core_between_boots
 
 GAPS_KEY = kinds.FACT + b"gaps"
 ROWS_AT_ONCE = 1_000
@@ -101,7 +101,7 @@ def close_gaps(engine: CopiedEngine, buckets: int, wall_us: Callable[[], int]) -
         engine.delete_range(kinds.JOURNAL, end)
         if hides_lags:
             again = [(b"", ABOVE_ALL)]
-    core = core_between_lives(engine, buckets, wall_us)
+    core = core_between_boots(engine, buckets, wall_us)
     for low, high in again:
         _revisit(core, low, high)
     engine.delete(GAPS_KEY)

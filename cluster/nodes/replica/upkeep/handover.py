@@ -1,8 +1,8 @@
 """A replica's part in moving buckets from one storage group to another during a rebalancing (*pure*).
 
-The steps of a move are decided elsewhere (`cluster/model/placement/rebalancing.py`, `scaling/`). A replica may receive them
-in any order, and follows the latest. A *batch* is a set of buckets that move together. A bucket can leave a group and
-return to it later; each period in which a group serves it is a *tenure*.
+The steps of a move are decided elsewhere (`cluster/model/placement/rebalancing.py`, `scaling/`). A replica may receive
+them in any order, and follows the latest. A *batch* is a set of buckets that move together. A bucket can leave a group
+and return to it later; each period in which a group serves it is a *tenure*.
 
 Why a move is safe:
 
@@ -18,7 +18,7 @@ Why a move is safe:
   (`lost`), and does not count. A replica that was down during a bucket's last tenure, or never copied the bucket, has
   accepted nothing in that tenure, whatever it still holds of earlier ones (`absent`). It counts towards a majority, but
   another member of that majority must have served the bucket.
-* *Ballots* need not name their group: round 0 of an entry still belongs to one life of the group that serves it. Only
+* *Ballots* need not name their group: round 0 of an entry still belongs to one boot of the group that serves it. Only
   when buckets return can delayed messages of an earlier tenure arrive, so peers' messages are ignored unless they carry
   a placement version of at least `since`.
 
@@ -170,7 +170,7 @@ class Handover:
     # ---- the steps
 
     def resume(self, share: GroupShare) -> None:
-        """Restore the placement that an earlier life has applied. `share`: computed from `stored_growth`."""
+        """Restore the placement that an earlier boot has applied. `share`: computed from `stored_growth`."""
         row = self._core.engine.get(PLACEMENT_KEY)
         if row is not None:
             self.placement = _decoder.decode(row)
@@ -325,7 +325,7 @@ class Handover:
                 opens.append(OpenValue(index, timeline.accepted, value))
         core.isolation.subject = b""
         answer = MovingList(
-            keys, pack_i64(chosen), opens, following, core.life, core.incarnations(), pack_u32(sorted(absent))
+            keys, pack_i64(chosen), opens, following, core.boot_id, core.incarnations(), pack_u32(sorted(absent))
         )
         answer.consumed = core.kept.consumed
         return answer, self.placement_batch if message.sealed else 0

@@ -108,7 +108,7 @@ class Maintenance:
         self._evicted: set[bytes] = set()  # tasks whose eviction was already done by the task of an earlier entry
 
     def recover(self) -> None:
-        """Load the tasks that an earlier life left unfinished, or that have arrived with buckets."""
+        """Load the tasks that an earlier boot left unfinished, or that have arrived with buckets."""
         self._unread = TASK
         self._read_more()
 
@@ -132,7 +132,7 @@ class Maintenance:
         return self._current[1:-8] if self._current else system_timeline(bucket_of(self._sweeps))
 
     def _abandon_task(self) -> None:
-        """End the present task for this life, and leave its record on disk."""
+        """End the present task for this boot, and leave its record on disk."""
         self._running = None
         self._retried.discard(self._current)
         if not self._current:

@@ -5,7 +5,7 @@ the disk is nearly full, and in a purge that asks for it. No position of a group
 holds nothing for longer.
 
 The rows of a timeline lie in the order of their age, so a sweep reads one of each that stays. It needs no record on
-disk: each life begins with one.
+disk: each boot begins with one.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Removes the receipts and the popped items that have expired (`state/receipts.py`), in sweeps (*pure*).
 
 The receipts of a timeline lie in the order of their age, so a sweep passes over at most a slice of young ones in each.
-It needs no record on disk: each life begins with one. Every replica goes by its own view of the group's time.
+It needs no record on disk: each boot begins with one. Every replica goes by its own view of the group's time.
 
 An old receipt with holds stays. Each sweep hands it to the node, which finds out whether these have ended.
 """

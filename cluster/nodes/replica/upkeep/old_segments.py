@@ -1,7 +1,7 @@
 """Removes the segments of the log archive (`state/log_archive.py`) after `log_keep_s`, in sweeps (*pure*).
 
 The segments of a timeline lie in the order of their age, so a sweep reads one young segment of each. It needs no record
-on disk: each life begins with one.
+on disk: each boot begins with one.
 """
 
 from __future__ import annotations

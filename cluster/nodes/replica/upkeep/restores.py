@@ -3,7 +3,7 @@
 Why that is safe: a state is installed at version V only where nothing
 was ever promised, accepted or chosen for any entry. Until all replicas of the group have the same state durably, no
 client is answered, and so nothing is proposed. From then on they are like replicas that have decided entries 1 to V
-together and trimmed them all. No life is the origin of entry V, so none has the right to round 0 of entry V+1: the
+together and trimmed them all. No boot is the origin of entry V, so none has the right to round 0 of entry V+1: the
 first write of a timeline runs Prepare.
 
 Most timelines of the store's own tables are in no part of a backup (`backed_up.py`), and a cluster keeps those that it
@@ -162,7 +162,7 @@ class Restores:
         state by state. Raises InvalidRequest for a replica that holds anything else.
         """
         if first or self.marker.restore != restore:
-            lost = not first and incarnation_of(self._core.life) > 1
+            lost = not first and incarnation_of(self._core.boot_id) > 1
             if not (lost or self.is_empty()):
                 raise InvalidRequest(
                     f"storage replica {self._core.replica} is not empty: restore the backup to a cluster that has "

@@ -26,7 +26,7 @@ SETTLE_AFTER_S = 1.0  # an entry that has been open for less time is probably st
 
 
 class RowPurger:
-    """The purges of one life of a replica. Tickets up to `done` are served.
+    """The purges of one boot of a replica. Tickets up to `done` are served.
 
     `oldest_kept_us`: the time of the oldest popped item or waiting change that the last purge has kept, None for none.
     """

@@ -1,4 +1,4 @@
-"""Cuts bad blocks out of a node's database between two lives, in a thread (see `rocksdb/excision.py`)."""
+"""Cuts bad blocks out of a node's database between two boots, in a thread (see `rocksdb/excision.py`)."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ from typing import TypeVar
 from ....errors import Unavailable
 from ....infra.scripting.effects import Script, Sleep, side_by_side
 from ....infra.scripting.replicas import Patience, Query
-from ....model.messages import AskRemains, ItemCounts, Life, Message, RemainingRows, Remains
+from ....model.messages import AskRemains, BootId, ItemCounts, Message, RemainingRows, Remains
 from ...replica.paxos.rebuilding import Rebuild, version_above
 from ...replica.paxos.remains import read_remaining_rows, read_remains
 from ...replica.replica import Replica
@@ -25,7 +25,8 @@ Response = TypeVar("Response", bound=Message)
 class Rebuilder:
     """The rebuilds of one node. `rounds`: how many slices of rows it has taken.
 
-    `lives`: of the peers, when they listed the timeline. The scripts raise Unavailable if one fails or has restarted.
+    `boot_ids`: of the peers, when they listed the timeline. The scripts raise Unavailable if one fails or has
+    restarted.
     """
 
     def __init__(self, node: NodeContext, steps: Steps) -> None:
@@ -33,24 +34,24 @@ class Rebuilder:
         self._node = node
         self._steps = steps
 
-    def count(self, replica: Replica, key: bytes, lives: Mapping[int, Life]) -> Script[ItemCounts]:
+    def count(self, replica: Replica, key: bytes, boot_ids: Mapping[int, BootId]) -> Script[ItemCounts]:
         """Return what `rebuild` would mean for the items, and change nothing."""
-        return self._run(replica, key, lives, 0)
+        return self._run(replica, key, boot_ids, 0)
 
-    def rebuild(self, replica: Replica, key: bytes, known: int, lives: Mapping[int, Life]) -> Script[ItemCounts]:
+    def rebuild(self, replica: Replica, key: bytes, known: int, boot_ids: Mapping[int, BootId]) -> Script[ItemCounts]:
         """Give this replica a new state of a timeline. `known`: the greatest version that a peer has listed."""
-        return self._run(replica, key, lives, version_above(known, replica.core.wall_us()))
+        return self._run(replica, key, boot_ids, version_above(known, replica.core.wall_us()))
 
-    def _run(self, replica: Replica, key: bytes, lives: Mapping[int, Life], fence: int) -> Script[ItemCounts]:
+    def _run(self, replica: Replica, key: bytes, boot_ids: Mapping[int, BootId], fence: int) -> Script[ItemCounts]:
         step = self._steps.of(replica)
         core = replica.core
         placement = replica.handover.placement
-        lives = {**lives, core.replica: core.life}
-        first = {number: AskRemains(life, key, fence) for number, life in lives.items()}
+        boot_ids = {**boot_ids, core.replica: core.boot_id}
+        first = {number: AskRemains(boot_id, key, fence) for number, boot_id in boot_ids.items()}
         remains = yield from self._collect(replica, first, lambda own: read_remains(replica.catch_up, own), Remains)
         rebuild = step(lambda r: Rebuild(core, r.catch_up, r.links, key, remains, fence))
         try:
-            while requests := rebuild.requests(lives):
+            while requests := rebuild.requests(boot_ids):
                 rows = yield from self._collect(
                     replica, requests, lambda own: read_remaining_rows(core, own), RemainingRows
                 )

@@ -1,6 +1,6 @@
 """Copies lost timelines from the peers, in passes, and says which it can't (see `replica/paxos/relearning.py`).
 
-A pass goes through all that is lost. If it has got anything back, the next life begins, which serves it. An operator
+A pass goes through all that is lost. If it has got anything back, the next boot begins, which serves it. An operator
 may ask for one that also rebuilds the timelines with too few good copies, or counts their items (`rebuilder.py`).
 """
 
@@ -60,12 +60,12 @@ _UNMENDED = (
 class Relearner:
     """The passes of one node, from `start` on. All methods are called on its event loop."""
 
-    def __init__(self, node: NodeContext, life: LifeCycle, steps: Steps) -> None:
+    def __init__(self, node: NodeContext, life_cycle: LifeCycle, steps: Steps) -> None:
         self._node = node
-        self._life = life
+        self._life_cycle = life_cycle
         self._steps = steps
         self._wake = asyncio.Event()
-        self._left: LossList | None = None  # by the last pass, unless this life is still to make one
+        self._left: LossList | None = None  # by the last pass, unless this boot is still to make one
         self._action = NO_ACTION  # of `AskLosses`, for the next pass
         self._items: ItemCounts | None = None  # by the last pass that has counted
         self._rebuilder = Rebuilder(node, steps)
@@ -77,7 +77,7 @@ class Relearner:
         self._node.tasks.repeat(TASK, self._work, wake=self._wake)
 
     def resume(self) -> None:
-        """Begin with what the life that has just begun has lost."""
+        """Begin with what the boot that has just begun has lost."""
         self._left = self._items = None
         self._pause_s = RETRY_S
         self._wake.set()
@@ -129,12 +129,12 @@ class Relearner:
 
     async def _work(self) -> float:
         self._wake.clear()
-        node, replica = self._node, self._life.replica
+        node, replica = self._node, self._life_cycle.replica
         if replica is None or not replica.core.quarantine.lost:
             self._action = NO_ACTION
             self._timeout.reset()
             return math.inf
-        if replica.state != VOTING or not self._life.votes_allowed:
+        if replica.state != VOTING or not self._life_cycle.votes_allowed:
             return POLL_S if replica.confirmed else RETRY_S
         began = node.now()
         action = self._action
@@ -143,11 +143,11 @@ class Relearner:
         try:
             left = await node.drive(TASK, self._pass(replica, action))
         except Exception:
-            if self._life.replica is replica:
+            if self._life_cycle.replica is replica:
                 raise
-            return 0.0  # the error has ended its life, or followed from that
+            return 0.0  # the error has ended its boot, or followed from that
         if without(before, replica.relearning.lost.items):
-            await self._life.renew(replica)
+            await self._life_cycle.renew(replica)
             return 0.0
         if self._action:
             return 0.0  # it was asked for during this pass
@@ -187,7 +187,7 @@ class Relearner:
     ) -> Script[dict[int, AcceptedList]]:
         """Return the lists of those peers that count; `left` is told why another doesn't."""
         asked = {peer: node for peer, node in peers.items() if peer in replica.confirmed}
-        message = AskAccepted(replica.core.life, 0, cursor, knows_losses=True)
+        message = AskAccepted(replica.core.boot_id, 0, cursor, knows_losses=True)
         patience = Patience(CALL_S + self._timeout.seconds, ASK_S, ASK_S)
         query = Query(message, AcceptedList, patience, on_slow=self._timeout.double)
         answers, reasons = yield from query.ask_all(asked.values())
@@ -197,7 +197,7 @@ class Relearner:
         for peer, node in asked.items():
             if (answer := answers.get(node)) is None:
                 left.absent = f"{node}: {reasons[node]}"
-            elif (answer.life, answer.placed) != (replica.core.lives.get(peer), replica.handover.version):
+            elif (answer.boot_id, answer.placed) != (replica.core.boot_ids.get(peer), replica.handover.version):
                 left.absent = f"{node}, which has restarted or moves buckets"
             else:
                 lists[peer] = answer
@@ -233,17 +233,17 @@ class Relearner:
         self, replica: Replica, batch: Batch, lists: dict[int, AcceptedList], left: LossList, *, is_loss_approved: bool
     ) -> Script[None]:
         """Rebuild the timelines of a batch, or count their items. One that fails stays lost."""
-        lives = {peer: answer.life for peer, answer in lists.items()}
+        boot_ids = {peer: answer.boot_id for peer, answer in lists.items()}
         lost_before = [answer.lost.items for peer, answer in lists.items() if peer < replica.core.replica]
         for key, known in batch.rebuildable.items():
             try:
                 if is_loss_approved:
-                    yield from self._rebuilder.rebuild(replica, key, known, lives)
+                    yield from self._rebuilder.rebuild(replica, key, known, boot_ids)
                     batch.unrecoverable.remove(key)
                 elif left.items is not None and not any(covers(lost, key) for lost in lost_before):
-                    left.items.add((yield from self._rebuilder.count(replica, key, lives)))
+                    left.items.add((yield from self._rebuilder.count(replica, key, boot_ids)))
             except Unavailable as error:
-                self._steps.require_life(replica)
+                self._steps.require_boot(replica)
                 logger.warning("%s can't rebuild the %s now: %s", self._node.name, subject_of(key), str(error))
                 left.items = None
                 return  # the others would wait for the same peer

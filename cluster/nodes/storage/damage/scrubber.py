@@ -8,7 +8,7 @@ damaged file anew, which loses nothing.
 |---|---|
 | write-ahead log | by a flush at the beginning of each round, so it needs no check |
 | MANIFEST, `ENGINE`, `FACTS`, the node's `IDENTITY` | from memory |
-| table | by a compaction. If that can't read a block, the life ends, and the table is cut out (`bad_blocks.py`). |
+| table | by a compaction. If that can't read a block, the boot ends, and the table is cut out (`bad_blocks.py`). |
 """
 
 from __future__ import annotations
@@ -76,29 +76,29 @@ class _Round:
         self.tables = deque(one for one in self.tables if one.name in live)
 
 
-class _LifeEnded(Exception):
+class _BootEnded(Exception):
     """The engine that was being scrubbed is closed, and must not be used."""
 
 
 class Scrubber:
     """The scrubbing of one node, from `start` on. All methods are called on its event loop."""
 
-    def __init__(self, node: NodeContext, life: LifeCycle, disk: DiskSpace, wall_us: Callable[[], int]) -> None:
+    def __init__(self, node: NodeContext, life_cycle: LifeCycle, disk: DiskSpace, wall_us: Callable[[], int]) -> None:
         self._node = node
-        self._life = life
+        self._life_cycle = life_cycle
         self._disk = disk
         self._wall_us = wall_us
         self._round: _Round | None = None
         self._saved_at = -math.inf
 
     def start(self) -> None:
-        """Scrub the engine of each life."""
+        """Scrub the engine of each boot."""
         after_s = min(AFTER_START_S, self._node.config.scrub_every)
         self._node.tasks.repeat(TASK, self._work, after_s=after_s, within_s=PIECE_WITHIN_S)
 
     def status(self) -> StorageScrubStatus | None:
         """Return the figures for the node's status; None without a database."""
-        if (engine := self._life.rocks) is None:
+        if (engine := self._life_cycle.rocks) is None:
             return None
         progress = engine.scrub_progress
         percent = None
@@ -112,22 +112,22 @@ class Scrubber:
 
     async def _work(self) -> float:
         async with self._node.background.slice():
-            engine = self._life.rocks
+            engine = self._life_cycle.rocks
         if engine is None or not self._may_scrub():
             return min(LOOK_S, self._node.config.scrub_every)
         try:
             return await self._step(engine)
-        except _LifeEnded:
+        except _BootEnded:
             return 0.0
         except EngineDamaged as error:
-            self._life.end_after_error(error)
+            self._life_cycle.end_after_error(error)
             return 0.0
         except OSError as error:
             raise Unavailable(f"can't scrub the files in {engine.folder}: {error}") from None
 
     def _may_scrub(self) -> bool:
         """Return whether damage could be cut out. Else to find it would cost the replica all its data."""
-        is_voting = self._life.replica is not None and self._life.replica.state == VOTING
+        is_voting = self._life_cycle.replica is not None and self._life_cycle.replica.state == VOTING
         return is_voting and self._node.topology.restoring is None
 
     # ------------------------------------------------------------ a round
@@ -240,7 +240,7 @@ class Scrubber:
             )
 
     async def _in_thread(self, engine: RocksEngine, work: Callable[[], T]) -> T:
-        """Do background work for an engine. Raises _LifeEnded if that is closed afterwards, else as the work does."""
+        """Do background work for an engine. Raises _BootEnded if that is closed afterwards, else as the work does."""
         try:
             async with self._node.background.job():
                 result = await asyncio.to_thread(work)
@@ -251,5 +251,5 @@ class Scrubber:
         return result
 
     def _require_open(self, engine: RocksEngine) -> None:
-        if self._life.engine is not engine:
-            raise _LifeEnded
+        if self._life_cycle.engine is not engine:
+            raise _BootEnded

@@ -29,10 +29,10 @@ class QueryHandlers:
     """Those of one node."""
 
     def __init__(
-        self, node: NodeContext, life: LifeCycle, steps: Steps, prefetcher: Prefetcher, reader: CacheService
+        self, node: NodeContext, life_cycle: LifeCycle, steps: Steps, prefetcher: Prefetcher, reader: CacheService
     ) -> None:
         self._node = node
-        self._life = life
+        self._life_cycle = life_cycle
         self._steps = steps
         self._prefetcher = prefetcher
         self._reader = reader
@@ -52,7 +52,7 @@ class QueryHandlers:
 
     def same(self, message: AskSame, reply: Reply) -> bool:
         """Respond before the step ends, since nothing in the response depends on the disk."""
-        replica = self._life.require_voter()
+        replica = self._life_cycle.require_voter()
         self._note_request(self._node.now())
         if len(message.versions) >= _MANY_VERSIONS_BYTES:
             self._node.flusher.make_way()
@@ -61,7 +61,8 @@ class QueryHandlers:
         except TimeTierError:
             raise
         except Exception as error:
-            self._life.end_after_error(error)  # cache entries may be half moved; the next life detects their torn rows
+            # cache entries may be half moved; the next boot detects their torn rows
+            self._life_cycle.end_after_error(error)
             raise Unavailable(f"{self._node.name} failed: {error}") from error
         reply(answer)
         return True
@@ -71,11 +72,11 @@ class QueryHandlers:
         return True
 
     def read(self, message: Message, reply: Reply) -> bool:
-        self._life.require_replica()
+        self._life_cycle.require_replica()
         return self._reader.begin(message, reply)
 
     async def await_changes(self, message: AwaitTableChanges) -> Message:
-        replica = self._life.require_voter()
+        replica = self._life_cycle.require_voter()
         self._steps.hurry_notices()
         return await self._journal_waits.answer(replica, self._steps.of(replica), message)
 
@@ -89,7 +90,7 @@ class QueryHandlers:
 
     async def answer_in_slices(self, message: Message) -> Message:
         """Answer a query about many rows in slices of background work, one such query at a time."""
-        replica = self._life.require_replica()
+        replica = self._life_cycle.require_replica()
         self._steps.hurry_notices()
         by = self._node.now() + LONGEST_DELAY_S
         found: list[tuple[Message, int]] = []
@@ -105,11 +106,11 @@ class QueryHandlers:
 
                 while not found:
                     async with self._node.background.slice(by):
-                        self._steps.require_life(replica)
+                        self._steps.require_boot(replica)
                         self._prefetcher.before_slice(replica)
                         self._steps.take(step, is_query=True)
                     await self._prefetcher.after_slice(replica)
-        self._steps.require_life(replica)
+        self._steps.require_boot(replica)
         if not QUERIES[type(message)].is_vote:
             return found[0][0]
         answer: asyncio.Future[Message] = asyncio.get_running_loop().create_future()

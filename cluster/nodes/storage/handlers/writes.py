@@ -25,14 +25,14 @@ class WriteHandlers:
     def __init__(
         self,
         node: NodeContext,
-        life: LifeCycle,
+        life_cycle: LifeCycle,
         steps: Steps,
         monitor: DiskMonitor,
         peer_horizons: PeerHorizons,
         restore_gate: RestoreGate,
     ) -> None:
         self._node = node
-        self._life = life
+        self._life_cycle = life_cycle
         self._steps = steps
         self._monitor = monitor
         self._peer_horizons = peer_horizons
@@ -42,9 +42,9 @@ class WriteHandlers:
         self.paused = PausedTables(node)
 
     def write(self, message: Write, reply: Reply, *, has_waited: bool = False) -> bool:
-        replica = self._life.replica
+        replica = self._life_cycle.replica
         if replica is not None and replica.intake.expired.has_heard_none and not has_waited:
-            self._life.require_voter()
+            self._life_cycle.require_voter()
             if self._peer_horizons.delays(partial(self.write, message, reply, has_waited=True), reply):
                 return True
         self._monitor.measure_near_reserve()

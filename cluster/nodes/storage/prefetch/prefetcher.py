@@ -95,11 +95,11 @@ class _Prefetch:
 class Prefetcher:
     """The prefetching of one node. All methods are called on its event loop."""
 
-    def __init__(self, node: NodeContext, life: LifeCycle, begin: Callable[[Message, Reply], bool]) -> None:
+    def __init__(self, node: NodeContext, life_cycle: LifeCycle, begin: Callable[[Message, Reply], bool]) -> None:
         """`begin`: handles a message that has waited, as if it had just arrived."""
         self.reads = SlowReads()
         self._node = node
-        self._life = life
+        self._life_cycle = life_cycle
         self._begin = begin
         self._threads = ReadThreads(f"{node.name}-prefetch", THREADS)
         self._waiting: dict[_Prefetch, None] = {}  # oldest first
@@ -109,7 +109,7 @@ class Prefetcher:
 
     @property
     def _loader(self) -> Loader | None:
-        return getattr(self._life.engine, "loader", None)
+        return getattr(self._life_cycle.engine, "loader", None)
 
     # ------------------------------------------------------------ messages
 
@@ -131,7 +131,7 @@ class Prefetcher:
         return True
 
     def _needs_of(self, message: Message) -> Iterable[Need]:
-        replica = self._life.replica
+        replica = self._life_cycle.replica
         if replica is not None and self._loader is not None:
             with contextlib.suppress(Exception):  # of a malformed message, for which its handler has the right error
                 yield from NEEDS[type(message)](replica, message)
@@ -278,7 +278,7 @@ def _load(blocks: Blocks, needs: list[Need], prefetch: _Prefetch, times: WaitTim
 def _sender_of(message: Message) -> int | None:
     """Return whose order a message has to keep; None if it may be handled at any time."""
     if isinstance(message, PeerBatch):
-        return message.life[0]
+        return message.boot_id[0]
     return _CLIENTS if isinstance(message, Write) else None
 
 

@@ -1,7 +1,7 @@
 """The disk's part in a rejoin by files: two folders beside the engines of a node.
 
 `checkpoint` has the hard links that a donor reads from. `incoming` has what a learner has copied so far, with the list
-that it copies by. No life of a replica opens either.
+that it copies by. No boot of a replica opens either.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A head start for a replica that has lost its data: it copies the files of a peer, its *donor* (`file_donor.py`).
 
 It checks all blocks, and keeps only what is chosen (`upkeep/adoption.py`). All this comes before its new incarnation,
-so no life ever opens half a copy. Then `script.py` runs with both peers, and fetches only what is missing. If no peer
+so no boot ever opens half a copy. Then `script.py` runs with both peers, and fetches only what is missing. If no peer
 gives good files, that is everything.
 
 Whole tables outlast a checkpoint, and a restart of either node: a database never changes one.
@@ -39,7 +39,7 @@ from ..copying import RETRY_S
 from ..data_folder import DataFolder
 from ..disk_space import DiskSpace
 from .engine_files import EngineFiles
-from .script import RejoinProgress, ask_lives
+from .script import RejoinProgress, ask_boot_ids
 
 logger = logging.getLogger(__name__)
 M = TypeVar("M", bound=Message)
@@ -183,7 +183,7 @@ class FileCopy:
             else:
                 return answer
             await asyncio.sleep(RETRY_S)
-            await drive(ask_lives(node.peers(), self._progress), node.transport)
+            await drive(ask_boot_ids(node.peers(), self._progress), node.transport)
         raise Unavailable(reason)
 
     # ------------------------------------------------------------ checking and adopting

@@ -1,4 +1,4 @@
-"""The two stages of a node's rejoin: it begins a new incarnation, whose first lives then learn from the peers.
+"""The two stages of a node's rejoin: it begins a new incarnation, whose first boots then learn from the peers.
 
 `life_cycle.py` calls them in its states `AWAITING_PEERS` and `LEARNING`.
 """
@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 
 from ....infra.scripting.drive import drive
-from ....model.messages import Lives
+from ....model.messages import BootIds
 from ....model.placement.rebalancing import Rebalancing
 from ..context import NodeContext
 from ..copying import ReplicaStep
@@ -19,7 +19,7 @@ from ..data_folder import DataFolder
 from ..disk_space import DiskSpace
 from .file_copy import FileCopy
 from .former_databases import FormerDatabases
-from .script import Rejoin, RejoinProgress, ask_lives
+from .script import Rejoin, RejoinProgress, ask_boot_ids
 
 logger = logging.getLogger(__name__)
 
@@ -60,8 +60,8 @@ class Rejoiner:
         self.progress = RejoinProgress(reason=reason)
         return self.progress
 
-    async def begin_incarnation(self, progress: RejoinProgress, begin_life: Callable[[], None], retry_s: float) -> None:
-        """Begin an incarnation with a number that no peer has seen, and its first life. The engine must be closed.
+    async def begin_incarnation(self, progress: RejoinProgress, begin_boot: Callable[[], None], retry_s: float) -> None:
+        """Begin an incarnation with a number that no peer has seen, and its first boot. The engine must be closed.
 
         This waits until all peers vote: only they have what was lost. After any error it begins anew.
         """
@@ -70,7 +70,7 @@ class Rejoiner:
                 await asyncio.to_thread(self._identity.lose_data)
                 incarnation = await self._prepare_incarnation(progress, retry_s)
                 await asyncio.to_thread(self._identity.begin_incarnation, incarnation)
-                begin_life()
+                begin_boot()
                 return
             except Exception as error:
                 progress.reason = str(error)
@@ -88,8 +88,8 @@ class Rejoiner:
                 await make_room()
             if self._file_copy is None or (copy := await self._file_copy.run(progress, make_room)) is None:
                 return incarnation
-            incarnation, lives = await self._free_incarnation(progress)  # hours may have passed
-            states = [answer.growth for answer in lives if answer.growth is not None]
+            incarnation, boot_ids = await self._free_incarnation(progress)  # hours may have passed
+            states = [answer.growth for answer in boot_ids if answer.growth is not None]
             if copy.placed == max([state.version for state in states], default=0):
                 break
             await asyncio.sleep(retry_s)  # buckets have begun to move; the donor may not know it yet
@@ -99,24 +99,24 @@ class Rejoiner:
         self._node.counters.add("rejoins_by_files")
         return incarnation
 
-    async def _free_incarnation(self, progress: RejoinProgress) -> tuple[int, list[Lives]]:
+    async def _free_incarnation(self, progress: RejoinProgress) -> tuple[int, list[BootIds]]:
         """Return a number that no peer has seen, and their responses. Remove what an earlier attempt has left there."""
         progress.begin("asking")
-        lives = await drive(ask_lives(self._node.peers(), progress), self._node.transport)
-        noted = [life[1] for answer in lives for life in answer.noted if life[0] == self._node.number]
+        boot_ids = await drive(ask_boot_ids(self._node.peers(), progress), self._node.transport)
+        noted = [boot_id[1] for answer in boot_ids for boot_id in answer.noted if boot_id[0] == self._node.number]
         incarnation = max(noted, default=1) + 1
         assert not self._identity.incarnation, "An engine is replaced only after its loss is durable"
         await asyncio.to_thread(self._data_folder.remove, incarnation)
-        return incarnation, lives
+        return incarnation, boot_ids
 
     async def learn(self, step: ReplicaStep) -> bool:
-        """Copy the data, in one life. Return False if buckets have moved since it copied a peer's files."""
+        """Copy the data, in one boot. Return False if buckets have moved since it copied a peer's files."""
         progress = self.progress = self.progress or RejoinProgress()  # after a restart there is none
         peers = self._node.peers()
         self._has_files = step(lambda r: r.learning.copy is not None)
-        # Otherwise messages of a peer's old life, which the other peer knows to be over, could be accepted here again.
-        lives = await drive(ask_lives(peers, progress), self._node.transport)
-        step(lambda r: r.note_lives([life for answer in lives for life in (answer.life, *answer.noted)]))
+        # Otherwise messages of a peer's old boot, which the other peer knows to be over, could be accepted here again.
+        boot_ids = await drive(ask_boot_ids(peers, progress), self._node.transport)
+        step(lambda r: r.note_boot_ids([boot_id for answer in boot_ids for boot_id in (answer.boot_id, *answer.noted)]))
         is_busy = self._file_copy is not None and self._file_copy.is_donor_busy
         rejoin = Rejoin(step, self._node.now, peers, self._node.pause_after_copying_s, progress, is_busy=is_busy)
         await drive(rejoin.fence(), self._node.transport)

@@ -16,14 +16,14 @@ from ....errors import Unavailable
 from ....infra.scripting.effects import Script, Sleep
 from ....infra.scripting.replicas import Patience, Query
 from ....model.messages import (
-    NO_LIFE,
+    NO_BOOT_ID,
     AcceptedList,
     ApplyRebalancing,
     Arrived,
     AskAccepted,
     AskArrived,
-    AskLives,
-    Lives,
+    AskBootIds,
+    BootIds,
     Message,
     Pong,
 )
@@ -71,8 +71,8 @@ class RejoinProgress:
         return cast(RejoinStatus, fields | {"verified": 0, "mended": 0})
 
 
-def ask_lives(nodes: dict[int, str], progress: RejoinProgress) -> Script[list[Lives]]:
-    """Wait until all peers vote. Return their lives, and the lives that they have recorded.
+def ask_boot_ids(nodes: dict[int, str], progress: RejoinProgress) -> Script[list[BootIds]]:
+    """Wait until all peers vote. Return their boots, and the boots that they have recorded.
 
     Only all of them together know what the votes of a lost replica have helped to decide.
     """
@@ -91,17 +91,17 @@ def find_missing(nodes: dict[int, str]) -> Script[str]:
     return missing
 
 
-def _ask_once(nodes: dict[int, str]) -> Script[tuple[list[Lives], str]]:
-    """Return the peers' responses about their lives, and which peer does not vote."""
-    answers, reasons = yield from Query(AskLives(), Lives, Patience(ASK_S)).ask_all(nodes.values())
+def _ask_once(nodes: dict[int, str]) -> Script[tuple[list[BootIds], str]]:
+    """Return the peers' responses about their boots, and which peer does not vote."""
+    answers, reasons = yield from Query(AskBootIds(), BootIds, Patience(ASK_S)).ask_all(nodes.values())
     missing = ""
-    noted = [life for answer in answers.values() for life in answer.noted]
+    noted = [boot_id for answer in answers.values() for boot_id in answer.noted]
     for peer, node in nodes.items():
         if node in reasons:
             missing = f"{node}: {reasons[node]}"
         elif not answers[node].votes:
             missing = node
-        elif answers[node].life < max([life for life in noted if life[0] == peer], default=NO_LIFE):
+        elif answers[node].boot_id < max([boot_id for boot_id in noted if boot_id[0] == peer], default=NO_BOOT_ID):
             missing = f"{node}: an outdated process of this node responded"
     return list(answers.values()), missing
 
@@ -151,7 +151,7 @@ class Rejoin:
     # ---- fence
 
     def fence(self) -> Script[None]:
-        """Wait until every peer has recorded this life durably, and so rejects messages of earlier ones."""
+        """Wait until every peer has recorded this boot durably, and so rejects messages of earlier ones."""
         self.progress.begin("fencing")
         while missing := set(self._nodes) - self._step(lambda replica: set(replica.confirmed)):
             names = ", ".join(self._nodes[peer] for peer in sorted(missing))
@@ -163,15 +163,15 @@ class Rejoin:
         """Make sure that all replicas know the same state of the rebalancing before anything is copied.
 
         So what the lost votes have helped to decide is in buckets that a peer lists, and is copied from there. Only
-        peers that have fenced this replica's earlier lives may be asked. `apply`: applies a state here.
+        peers that have fenced this replica's earlier boots may be asked. `apply`: applies a state here.
 
         Return False if the replica began with a peer's files, and these are of another state.
         """
         copy = self._step(lambda replica: replica.learning.copy)
         while not self._step(lambda replica: replica.learning.has_begun):
-            for lives in (yield from ask_lives(self._nodes, self.progress)):
-                if lives.growth is not None:
-                    apply(lives.growth)
+            for boots in (yield from ask_boot_ids(self._nodes, self.progress)):
+                if boots.growth is not None:
+                    apply(boots.growth)
             rebalancing = self._step(lambda replica: replica.handover.growth)
             if copy is not None and copy.placed != (0 if rebalancing is None else rebalancing.version):
                 return False
@@ -204,7 +204,7 @@ class Rejoin:
         while position.bucket != DONE:
             self._note_bucket(position.bucket)
             answer = yield from self._list(peer, position.bucket, position.cursor)
-            if answer is None or not self._is_of_its_life(peer, answer):
+            if answer is None or not self._is_of_its_boot(peer, answer):
                 yield Sleep(RETRY_S)
                 continue
             before = self._received()
@@ -239,18 +239,18 @@ class Rejoin:
 
         return fetch_timelines(advance, self._clock, work_done=self._received, stuck_s=STUCK_S, after_pause=pace)
 
-    def _is_of_its_life(self, peer: int, answer: AcceptedList) -> bool:
-        """Return whether the response is from the peer's fenced life, and not from an old process of the peer."""
-        known = self._step(lambda replica: replica.core.lives.get(peer))
-        if answer.life != known:
-            self.progress.reason = f"{self._nodes[peer]}: responded as incarnation {answer.life}, expected {known}"
-        return answer.life == known
+    def _is_of_its_boot(self, peer: int, answer: AcceptedList) -> bool:
+        """Return whether the response is from the peer's fenced boot, and not from an old process of the peer."""
+        known = self._step(lambda replica: replica.core.boot_ids.get(peer))
+        if answer.boot_id != known:
+            self.progress.reason = f"{self._nodes[peer]}: responded as incarnation {answer.boot_id}, expected {known}"
+        return answer.boot_id == known
 
     def _received(self) -> int:
         return self._step(lambda replica: replica.core.counters.totals.get("catch_up_bytes", 0))
 
     def _list(self, peer: int, bucket: int, cursor: bytes) -> Script[AcceptedList | None]:
-        message = AskAccepted(self._step(lambda replica: replica.core.life), bucket, cursor, knows_losses=True)
+        message = AskAccepted(self._step(lambda replica: replica.core.boot_id), bucket, cursor, knows_losses=True)
         return self._try(peer, Query(message, AcceptedList, self._timeout.patience(), on_slow=self._timeout.double))
 
     def _try(self, peer: int, query: Query[M]) -> Script[M | None]:

@@ -620,7 +620,7 @@ def _as_transient(what: str) -> Iterator[None]:
 def _open_database(folder: Path, options: Options) -> Rdict:
     """Open a database, if necessary after a garbage collection that releases its lock.
 
-    An iterator keeps the lock of a closed database. If a life ended during a scan, the iterator may be reachable only
+    An iterator keeps the lock of a closed database. If a boot ended during a scan, the iterator may be reachable only
     by the garbage collector.
     """
     try:

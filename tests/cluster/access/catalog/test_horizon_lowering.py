@@ -349,7 +349,7 @@ def test_what_a_drop_leaves_while_a_replica_is_down_the_sink_finishes(tmp_path: 
         assert dropped.expired_before == pytest.approx(NOW_US - 10 * DAY_US, abs=DAY_US)
         cluster.change_policy(retention=0)
         assert any("may still refuse old items" in error for error in (await cluster.sink()).errors)
-        replicas = [node._life.replica for node in cluster.storage.values()]
+        replicas = [node._life_cycle.replica for node in cluster.storage.values()]
         assert all(replica and not replica.core.summaries.held_tables() for replica in replicas)
         await cluster.start()
         assert (await cluster.sink()).errors == []

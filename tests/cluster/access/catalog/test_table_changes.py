@@ -66,7 +66,7 @@ async def put(cluster: ScriptedCluster, *owners: bytes, table: str = "t") -> dic
 
 
 def replica(cluster: ScriptedCluster, number: int) -> Replica:
-    found = cluster.storage[NODES[number]]._life.replica
+    found = cluster.storage[NODES[number]]._life_cycle.replica
     assert found is not None
     return found
 
@@ -148,17 +148,17 @@ def test_an_entry_whose_majority_is_completed_by_a_replica_that_dies_is_told(tmp
         await follower.quiet()
         key = cluster.key("t", b"alice")
         proposer, voter, _ = priority(key, 3)
-        life = replica(cluster, proposer).core.life
-        value = Value(life, 1, [bytes(16)], bytes((PUT,)), [item_key(1)], [b"v"])
+        boot_id = replica(cluster, proposer).core.boot_id
+        value = Value(boot_id, 1, [bytes(16)], bytes((PUT,)), [item_key(1)], [b"v"])
         acceptor = replica(cluster, voter).acceptor
-        acceptor.accept(acceptor.core.timelines.of(key), (0, life), value)
+        acceptor.accept(acceptor.core.timelines.of(key), (0, boot_id), value)
         if has_gap:
             forget(cluster, voter)
         told = await follower.news() | await follower.news()
         acceptor = replica(cluster, proposer).acceptor
         timeline = acceptor.core.timelines.of(key)
         if not timeline.chosen and timeline.record is None:  # else the follower has had it settled, or nearly
-            acceptor.accept(timeline, max((0, life), timeline.promised), value)  # never below a promise
+            acceptor.accept(timeline, max((0, boot_id), timeline.promised), value)  # never below a promise
         await cluster.stop_nodes(NODES[proposer])
         assert told | await follower.news() == {b"alice": 1}
         assert follower.restarts == 1

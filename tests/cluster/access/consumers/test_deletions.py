@@ -64,7 +64,7 @@ def stored(cluster, owner):
     """Return a timeline as each of its replicas has it."""
     key = timeline_key(b"t", owner.encode(), cluster.topology.buckets)
     return [
-        cluster.storage[name]._life.replica.core.timelines.of(key)
+        cluster.storage[name]._life_cycle.replica.core.timelines.of(key)
         for name in cluster.store.view.routing.storage_order(key)
     ]
 

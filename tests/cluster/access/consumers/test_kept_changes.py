@@ -61,7 +61,7 @@ async def put_each(cluster, owner, *values):
 
 def kept(cluster):
     """Return all that the replicas keep, as one string."""
-    engines = [service._life.engine for service in cluster.storage.values()]
+    engines = [service._life_cycle.engine for service in cluster.storage.values()]
     return b"".join(row for engine in engines for _, row in engine.scan(KEPT, end_of(KEPT)))
 
 
@@ -137,7 +137,7 @@ def test_a_replica_that_has_taken_a_whole_state_has_the_changes_that_it_has_skip
         await asyncio.sleep(8)
         assert cluster.storage[first].counters.totals["states_installed"]
         for name in others:
-            cluster.storage[name]._life.replica.core.engine.delete_range(KEPT, end_of(KEPT))
+            cluster.storage[name]._life_cycle.replica.core.engine.delete_range(KEPT, end_of(KEPT))
         assert await drain(cluster) == {"a": values}
 
     play(tmp_path, main)
@@ -148,7 +148,7 @@ def test_no_gap_is_accepted_on_the_word_of_one_replica(tmp_path):
         await drain(cluster)
         await put_each(cluster, "a", b"1", b"2")
         await pass_time(cluster)
-        cluster.storage[cluster.names[0]]._life.replica.core.engine.delete_range(KEPT, end_of(KEPT))
+        cluster.storage[cluster.names[0]]._life_cycle.replica.core.engine.delete_range(KEPT, end_of(KEPT))
         refusals = list[str]()
 
         def intercept(node, message):
@@ -343,7 +343,7 @@ def test_a_kept_value_goes_to_no_watch_and_no_backup(tmp_path):
         await restore_backup(cluster.store.view, cluster.client, cluster, target, backup, settings=QUICK)
         await asyncio.sleep(1)
         (service,) = cluster.storage.values()
-        rows = b"".join(row for _, row in service._life.engine.scan(b"", b"\xff"))
+        rows = b"".join(row for _, row in service._life_cycle.engine.scan(b"", b"\xff"))
         assert small not in rows and large[:32] not in rows and large[-32:] not in rows
         assert await drain(cluster) == {"a": [LARGE]}
         assert not (await cluster.sink(erase_within_s=WITHIN_S)).errors

@@ -56,7 +56,7 @@ class Scene:
         return lag
 
     def cores(self) -> list[Any]:
-        return [node._life.replica.core for node in self.cluster.storage.values() if node._life.replica]
+        return [node._life_cycle.replica.core for node in self.cluster.storage.values() if node._life_cycle.replica]
 
 
 def play(folder: Path, body: Callable[[Scene], Awaitable[None]]) -> None:

@@ -119,8 +119,8 @@ def test_filters_agree_with_a_full_scan_whatever_the_clocks_do(
     monkeypatch.setattr(busy_timelines, "_TIMELINES_AT_ONCE", 3)
     monkeypatch.setattr(overlays, "TIMELINES_PER_ANSWER", 1 + 4 * seed)
     for service in tiers.tiers.storage.services.values():
-        assert service._life.replica is not None
-        core = service._life.replica.core
+        assert service._life_cycle.replica is not None
+        core = service._life_cycle.replica.core
         core.settings = dataclasses.replace(core.settings, slice_rows=2)
 
     def write_time() -> int:

@@ -387,7 +387,11 @@ def test_a_scan_asks_no_cache_node_and_loads_no_timeline(tiers: BlockingTiers, m
         tiers.thread.run(tiers.tiers.storage.start(number))
     tiers.thread.run(tiers.tiers.storage.ready())
     keys = [timeline_key(b"t", owner.encode(), tiers.tiers.client.buckets) for owner in OWNERS]
-    cores = [service._life.replica.core for service in tiers.tiers.storage.services.values() if service._life.replica]
+    cores = [
+        service._life_cycle.replica.core
+        for service in tiers.tiers.storage.services.values()
+        if service._life_cycle.replica
+    ]
     nodes: set[str] = set()
 
     async def before(node: str, _message: Message) -> None:

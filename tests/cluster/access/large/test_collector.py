@@ -272,7 +272,9 @@ def test_replaced_values_leave_neither_rows_nor_links(tmp_path):
 
 def rows_of_parts(cluster, owner):
     prefix = rows_prefix(parts_timeline(timeline_of(cluster, owner)))
-    return [key for node in cluster.storage.values() for key, _ in node._life.engine.scan(prefix, prefix_end(prefix))]
+    return [
+        key for node in cluster.storage.values() for key, _ in node._life_cycle.engine.scan(prefix, prefix_end(prefix))
+    ]
 
 
 async def pass_days(cluster, days):

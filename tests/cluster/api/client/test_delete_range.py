@@ -20,7 +20,7 @@ from timetier.cluster.nodes.replica.state.core import Core
 
 
 def cores_of(tiers: ThreeTiers) -> list[Core]:
-    replicas = [service._life.replica for service in tiers.storage.services.values()]
+    replicas = [service._life_cycle.replica for service in tiers.storage.services.values()]
     return [replica.core for replica in replicas if replica is not None]
 
 

@@ -47,8 +47,8 @@ def another_client(tiers: ThreeTiers, name: str) -> AsyncTable:
 
 def count_in_parts_of(tiers: ThreeTiers, items: int) -> None:
     for service in tiers.storage.services.values():
-        assert service._life.replica is not None
-        core = service._life.replica.core
+        assert service._life_cycle.replica is not None
+        core = service._life_cycle.replica.core
         core.settings = dataclasses.replace(core.settings, count_items=items)
 
 
@@ -313,8 +313,8 @@ def test_a_replica_that_lags_counts_no_reminder(
             await table.put("alice", reminder, b"x")
             with monkeypatch.context() as wrong_clock:
                 for service in tiers.storage.services.values():
-                    assert service._life.replica is not None
-                    wrong_clock.setattr(service._life.replica.core, "wall_us", lambda: reminder + 1)
+                    assert service._life_cycle.replica is not None
+                    wrong_clock.setattr(service._life_cycle.replica.core, "wall_us", lambda: reminder + 1)
                 await table.put("alice", reminder + 1, b"x")
         await tiers.agree()
         await tiers.storage.stop(first)

@@ -21,7 +21,7 @@ KEPT = 4  # entries of a log
 
 
 def cores(cluster):
-    return [node._life.replica.core for node in cluster.storage.values()]
+    return [node._life_cycle.replica.core for node in cluster.storage.values()]
 
 
 def stored(cluster, owner):

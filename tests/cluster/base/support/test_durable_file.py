@@ -117,18 +117,18 @@ def test_the_router_goes_by_what_its_next_start_finds(
 
 def test_an_identity_is_what_its_folder_says_also_after_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     identity = open_identity(tmp_path, "c1", "storage-0-1", may_format=True)
-    identity.begin_life()
+    identity.begin_boot()
     before = {name: value for name, value in vars(identity).items() if not name.startswith("_")}
     with folders_that_can_t_be_synced(monkeypatch):
         for _ in range(50):  # as a node tries again and again while its disk is full
-            for change in (identity.begin_life, identity.mark_formatted, identity.lose_data):
+            for change in (identity.begin_boot, identity.mark_formatted, identity.lose_data):
                 with pytest.raises(OSError):
                     change()
             with pytest.raises(OSError):
                 identity.begin_incarnation(7)
     assert {name: value for name, value in vars(identity).items() if not name.startswith("_")} == before
     identity.mark_formatted()
-    last = identity.life_number
+    last = identity.boot_number
     identity.close()
     again = open_identity(tmp_path, "c1", "storage-0-1", may_format=False)
     assert (again.boot, again.formatted, again.past[-1]) == (identity.boot + 1, True, last)

@@ -27,10 +27,10 @@ def open_and_close(
 
 
 def test_every_start_has_a_higher_boot_in_the_same_incarnation(tmp_path: Path) -> None:
-    lives = [open_and_close(tmp_path / "a" / "b", may_format=True) for _ in range(4)]
-    assert [life.boot for life in lives] == [1, 2, 3, 4]
-    assert {life.incarnation for life in lives} == {1}
-    assert [life.fresh for life in lives] == [True, False, False, False]
+    boots = [open_and_close(tmp_path / "a" / "b", may_format=True) for _ in range(4)]
+    assert [boot.boot for boot in boots] == [1, 2, 3, 4]
+    assert {boot.incarnation for boot in boots} == {1}
+    assert [boot.fresh for boot in boots] == [True, False, False, False]
 
 
 @pytest.mark.parametrize("present", [False, True])
@@ -129,7 +129,7 @@ def test_a_folder_that_is_taken_away_while_it_is_opened_can_be_opened_again(
 
 
 def test_two_threads_that_change_an_identity_at_once_both_have_what_they_wrote(tmp_path: Path) -> None:
-    """The shell notes that the Router knows of the folder while the service begins a life as a learner."""
+    """The shell notes that the Router knows of the folder while the service begins a boot as a learner."""
     for number in range(60):
         folder = tmp_path / str(number)
         identity = open_identity(folder, "c1", "storage-0-0", may_format=True)

@@ -209,7 +209,7 @@ def test_a_store_that_fits_memory_writes_no_file_and_a_proof_brings_new_items(tm
         await world.table.put(OWNERS[0], NOW_US + 3, b"new")
         await world.table.delete(OWNERS[0], NOW_US + 2, id=b"")  # without an id, the call would read first
         await world.tiers.agree()
-        cores = [node._life.replica.core for node in world.tiers.storage.services.values()]
+        cores = [node._life_cycle.replica.core for node in world.tiers.storage.services.values()]
         key = timeline_key(b"t", OWNERS[0].encode(), world.tiers.store.buckets)
         await wait_for(
             lambda: all(core.timelines.peek(key).last_write_batch <= core.durable for core in cores), "the flushes"
@@ -250,7 +250,7 @@ def test_a_horizon_that_moves_costs_one_strong_read_for_each_bucket(tmp_path: Pa
         horizon = WriteRequest(system_timeline(0), bytes((PUT,)), [horizon_key(b"t")], [pack_i64([NOW_US + 1])])
         await store.write_one(horizon)
         await world.tiers.agree()
-        summaries = [node._life.replica.core.summaries for node in world.tiers.storage.services.values()]
+        summaries = [node._life_cycle.replica.core.summaries for node in world.tiers.storage.services.values()]
         await wait_for(lambda: all(one.known and not one.stale for one in summaries), "the horizon")
         before = world.totals["batch_items"]
         assert [len((await world.table.timeline(owner)).items) for owner in world.owners] == [2] * 20

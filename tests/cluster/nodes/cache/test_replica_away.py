@@ -22,7 +22,11 @@ def test_the_remaining_replicas_prove_all_pages_without_a_strong_read(tmp_path: 
             if has_horizons:
                 await tiers.sink(NOW_US)
             await tiers.agree()
-            cores = [service._life.replica.core for service in tiers.storage.services.values() if service._life.replica]
+            cores = [
+                service._life_cycle.replica.core
+                for service in tiers.storage.services.values()
+                if service._life_cycle.replica
+            ]
             await wait_for(lambda: not any(core.summaries.stale for core in cores), "the summaries of all buckets")
             assert all(bool(core.summaries._hash) == has_horizons for core in cores)
             pages = await tiers.table.timelines(OWNERS)

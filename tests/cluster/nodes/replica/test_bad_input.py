@@ -77,9 +77,11 @@ def test_bytes_that_are_no_timeline_are_refused_and_leave_no_trace(bad: bytes) -
     ):
         with pytest.raises(InvalidRequest):
             group.send(FIRST, message)
-    life = group.replica(SECOND).core.life
-    value = Value(life, 0, [rid(5)], bytes((PUT,)), [item_key(5)], [b"x"])
-    group.inject(SECOND, FIRST, Prepare(bad, 1, (1, life)), Accept(bad, 1, (1, life), NO_BALLOT, value), Fetch(bad, 1))
+    boot_id = group.replica(SECOND).core.boot_id
+    value = Value(boot_id, 0, [rid(5)], bytes((PUT,)), [item_key(5)], [b"x"])
+    group.inject(
+        SECOND, FIRST, Prepare(bad, 1, (1, boot_id)), Accept(bad, 1, (1, boot_id), NO_BALLOT, value), Fetch(bad, 1)
+    )
     group.run(1)
     assert [name for name, _ in group.members[FIRST].engine.scan(b"", b"\xff")] == names
     group.put_many(FIRST, 2, 2)
@@ -98,11 +100,11 @@ def test_malformed_messages_of_peers_are_passed_over_and_those_beside_them_count
     group = ScriptedGroup(12)
     group.put_many(FIRST, 1, 1)
     group.run(0.1)
-    life = group.replica(SECOND).core.life
-    ballot = (1, life)
-    lame = Value(life, 0, [rid(5)], bytes((PUT, PUT)), [item_key(5)], [b"x"])
-    sound = Value(life, 0, [rid(5)], bytes((PUT,)), [item_key(5)], [b"x"])
-    huge = (1 << 63, life)
+    boot_id = group.replica(SECOND).core.boot_id
+    ballot = (1, boot_id)
+    lame = Value(boot_id, 0, [rid(5)], bytes((PUT, PUT)), [item_key(5)], [b"x"])
+    sound = Value(boot_id, 0, [rid(5)], bytes((PUT,)), [item_key(5)], [b"x"])
+    huge = (1 << 63, boot_id)
     group.inject(
         SECOND,
         FIRST,
@@ -112,8 +114,8 @@ def test_malformed_messages_of_peers_are_passed_over_and_those_beside_them_count
         Accept(ALICE, 2, huge, NO_BALLOT, sound),
         Promise(ALICE, 2, ballot, ballot, None),
         Entries(ALICE, 2, [lame], ballot, 2),
-        State(ALICE, 5, ballot, life, 0, 0, [], b"", b"", [b"short"], [b"row"]),
-        State(ALICE, 5, ballot, life, 0, 0, [], b"", b"", [], [b"row"]),
+        State(ALICE, 5, ballot, boot_id, 0, 0, [], b"", b"", [b"short"], [b"row"]),
+        State(ALICE, 5, ballot, boot_id, 0, 0, [], b"", b"", [], [b"row"]),
         Fetch(ALICE, -5, b"\xff", -7),
         Fetch(ALICE, 1 << 63),
         Accept(ALICE, 2, ballot, NO_BALLOT, sound),
@@ -215,10 +217,10 @@ def test_a_comparison_goes_through_all_timelines_a_page_at_a_time(monkeypatch: p
 
 def test_timelines_leave_memory_though_messages_wait_for_what_they_lack() -> None:
     group = ScriptedGroup(18, ReplicaSettings(timelines_in_memory=4))
-    life = group.replica(SECOND).core.life
+    boot_id = group.replica(SECOND).core.boot_id
     group.holds = lambda _s, _t, message: isinstance(message, Fetch)  # the question is lost
     for number in range(50):
-        group.inject(SECOND, FIRST, Prepare(key_of(f"owner{number}"), 5, (1, life)))
+        group.inject(SECOND, FIRST, Prepare(key_of(f"owner{number}"), 5, (1, boot_id)))
     group.run(0.1)
     assert group.replica(FIRST).core.timelines.in_memory() <= 5
     answer = group.call(FIRST, AskVersions([ALICE]))
@@ -231,7 +233,7 @@ def test_a_timeline_leaves_memory_only_when_its_state_is_on_disk() -> None:
     group = ScriptedGroup(21, ReplicaSettings(timelines_in_memory=1))
     group.put_many(FIRST, 1, 1)
     group.run(1)
-    open_accept(group, THIRD, (1, group.replica(SECOND).core.life), b"a")
+    open_accept(group, THIRD, (1, group.replica(SECOND).core.boot_id), b"a")
     member = group.members[THIRD]
     for number in range(10):
         member.sync_at = None  # the disk takes its time

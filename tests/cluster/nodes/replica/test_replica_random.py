@@ -1,6 +1,6 @@
 """Random schedules of the pure consensus core: loss, doubling, cuts, pauses, crashes that lose what was not synced.
 
-Checked at every chosen entry of every life: one value per entry for ever, each request id in one entry only, a
+Checked at every chosen entry of every boot: one value per entry for ever, each request id in one entry only, a
 conditional write alone and at its version. Checked at every answer: an acknowledged write is at its version, one that
 was surely not applied never is, a strong read (votes, or a settled entry) is never older than what was acknowledged
 or read before it began, and data of any kind is exactly what the history gives at the version that it comes with. At

@@ -15,7 +15,7 @@ from fakes.memory_engine import MemoryEngine
 from groups.replica_group import BUCKETS, ReplicaGroup, key_of, write_message
 from timetier.cluster.base.support.counters import Counters
 from timetier.cluster.model.keys import priority
-from timetier.cluster.model.messages import NO_BALLOT, NO_LIFE, OK, QUARANTINED, Value
+from timetier.cluster.model.messages import NO_BALLOT, NO_BOOT_ID, OK, QUARANTINED, Value
 from timetier.cluster.model.timelines.id_kinds import stamp_at
 from timetier.cluster.nodes.replica.paxos.round_zero import may_propose, must_offer
 from timetier.cluster.nodes.replica.replica import Replica
@@ -96,7 +96,7 @@ ALICE, BOB = key_of("alice"), key_of("bob")
 
 
 def sole_replica(quarantine: Quarantine) -> Replica:
-    place = {"replica": 0, "replicas": 1, "life": (0, 1, 1), "buckets": BUCKETS, "owned": range(BUCKETS)}
+    place = {"replica": 0, "replicas": 1, "boot_id": (0, 1, 1), "buckets": BUCKETS, "owned": range(BUCKETS)}
     node = {"engine": MemoryEngine(), "rng": Random(1), "wall_us": lambda: 1, "counters": Counters()}
     return Replica(**place, **node, settings=ReplicaSettings(), quarantine=quarantine)  # type: ignore[arg-type]
 
@@ -121,7 +121,7 @@ def test_a_broken_rule_puts_its_timeline_into_quarantine_and_is_named() -> None:
     assert put(replica, BOB, 101) == OK
 
 
-def test_a_rule_that_is_broken_amid_columns_ends_the_life_and_the_next_has_the_quarantine() -> None:
+def test_a_rule_that_is_broken_amid_columns_ends_the_boot_and_the_next_has_the_quarantine() -> None:
     replica = sole_replica(quarantine := Quarantine())
     assert put(replica, ALICE, 100, flushes=False) is None
     timeline = replica.core.timelines.of(ALICE)
@@ -133,28 +133,28 @@ def test_a_rule_that_is_broken_amid_columns_ends_the_life_and_the_next_has_the_q
 
 
 @pytest.mark.parametrize("incarnation", [1, 2])
-def test_all_paths_open_round_zero_to_the_same_lives(incarnation: int) -> None:
+def test_all_paths_open_round_zero_to_the_same_boots(incarnation: int) -> None:
     replica = ReplicaGroup(1).replica(0)
     core = replica.core
-    life = core.life = (0, incarnation, 5)
-    ballot = 0, life
+    boot_id = core.boot_id = (0, incarnation, 5)
+    ballot = 0, boot_id
     keys = [key_of(f"owner-{number}") for number in range(20)]
     assert {priority(key, 3)[0] for key in keys} == {0, 1, 2}
-    origins = [life, (0, incarnation, 4), (0, incarnation + 1, 5), (1, incarnation, 5)]
+    origins = [boot_id, (0, incarnation, 4), (0, incarnation + 1, 5), (1, incarnation, 5)]
     for key, chosen, origin in product(keys, [0, 7], origins):
         expected = origin in origins[:2] if chosen else priority(key, 3)[0] == 0
-        has_right = origin == life if chosen else (priority(key, 3)[0], incarnation) == (0, 1)
-        meta_row = TimelineMeta(chosen, origin=origin if chosen else NO_LIFE)
-        assert may_propose(life, [Timeline(key, meta_row)], 3, with_offers=False) == [has_right]
-        assert (expected and not must_offer(life, Timeline(key, meta_row))) == has_right
-        rights = may_propose(life, [Timeline(key, meta_row)], 3, with_offers=True)
+        has_right = origin == boot_id if chosen else (priority(key, 3)[0], incarnation) == (0, 1)
+        meta_row = TimelineMeta(chosen, origin=origin if chosen else NO_BOOT_ID)
+        assert may_propose(boot_id, [Timeline(key, meta_row)], 3, with_offers=False) == [has_right]
+        assert (expected and not must_offer(boot_id, Timeline(key, meta_row))) == has_right
+        rights = may_propose(boot_id, [Timeline(key, meta_row)], 3, with_offers=True)
         assert replica.proposer._has_right(Timeline(key, meta_row)) == expected
-        assert replica.acceptor.claim_holds(Timeline(key, meta_row), ballot, life) == expected
+        assert replica.acceptor.claim_holds(Timeline(key, meta_row), ballot, boot_id) == expected
         message = write_message(key, bytes(16), [(1, b"", b"value")])
         requests = loops.Requests(message, [chosen], [-1], [0, 1], message.kinds, message.keys)
         timeline = Timeline(key, meta_row)
         timeline.ids = {}
         claimed, _ = loops.claim_all([timeline], rights, requests, ballot, 8)
-        value = Value(life, 1, message.request_ids, message.kinds, message.keys, message.values)
+        value = Value(boot_id, 1, message.request_ids, message.kinds, message.keys, message.values)
         admitted, _, _ = loops.admit_all([Timeline(key, meta_row)], rights, [chosen + 1], [value], ballot)
         assert bool(claimed) == bool(admitted) == expected

@@ -42,17 +42,17 @@ def items(cluster: ClockedCluster, owner: str, first: int, end: int) -> KeyRange
 
 
 def replica_of(cluster: ClockedCluster, node: str) -> Replica:
-    replica = cluster.storage[node]._life.replica
+    replica = cluster.storage[node]._life_cycle.replica
     assert replica is not None
     return replica
 
 
 def accept_item(cluster: ClockedCluster, node: str, number: int) -> None:
     """Have a replica vote for an item of the owner "o". `number`: its timestamp, its value, and the round."""
-    life = (1, 1, 1)
-    value = Value(life, cluster.now_us(), [bytes([number]) * 16], bytes([PUT]), [item_key(number)], [b"%d" % number])
+    boot_id = (1, 1, 1)
+    value = Value(boot_id, cluster.now_us(), [bytes([number]) * 16], bytes([PUT]), [item_key(number)], [b"%d" % number])
     replica = replica_of(cluster, node)
-    replica.acceptor.accept(replica.core.timelines.of(key_of(cluster, "o")), (number, life), value)
+    replica.acceptor.accept(replica.core.timelines.of(key_of(cluster, "o")), (number, boot_id), value)
     replica.core.engine.commit()
 
 
@@ -318,7 +318,7 @@ def test_a_replica_with_a_fence_takes_no_copy_below_it(tmp_path: Path) -> None:
         await cluster.start(A, B)
         await asyncio.sleep(AT_REST_S)
         for node in (A, B):
-            message = AskRemains(replica_of(cluster, node).core.life, key_of(cluster, "o"), LEAST_FENCE)
+            message = AskRemains(replica_of(cluster, node).core.boot_id, key_of(cluster, "o"), LEAST_FENCE)
             assert isinstance(await cluster.client.call(node, message, 5.0), Remains)
         await cluster.restart(A, B)
         await start_all(cluster)

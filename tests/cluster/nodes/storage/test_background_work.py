@@ -58,14 +58,14 @@ def test_the_sink_and_the_mover_do_not_yield_to_their_own_requests(tmp_path: Pat
 def test_sink_moves_and_rejoins_wait_for_their_turn_and_clients_do_not(tmp_path: Path) -> None:
     async def body() -> None:
         async with ScriptedCluster(tmp_path) as cluster:
-            life = cluster.storage["storage-0-1"]._life.require_replica().core.life
+            boot_id = cluster.storage["storage-0-1"]._life_cycle.require_replica().core.boot_id
             await fill(cluster)
             questions = [
                 Scan(0, b"t", 10, 1 << 62, b"", 1_000),
                 AskRows(pack_u32([0])),
                 AskMoving(0, False, pack_u32([0])),
                 CopyEntries([]),
-                AskAccepted(life, 0, b""),
+                AskAccepted(boot_id, 0, b""),
             ]
             async with cluster.storage["storage-0-0"]._node.background._turns:
                 calls = [asyncio.create_task(cluster.client.call("storage-0-0", one, 300)) for one in questions]

@@ -241,7 +241,7 @@ def test_a_single_replica_serves_and_takes_writes_around_a_bad_block(tmp_path: P
         for number in range(25):  # RocksDB merges files long before there are so many, and meets the block
             with contextlib.suppress(Unavailable, OutcomeUnknown):
                 await cluster.table.put("new", number, b"x")
-            if isinstance(engine := cluster.storage[A]._life.engine, RocksEngine):
+            if isinstance(engine := cluster.storage[A]._life_cycle.engine, RocksEngine):
                 engine.space.flush()
                 until(partial(is_at_rest, engine.space), "RocksDB to rest")
         await eventually(lambda: "--accept-loss" in alarm_of(cluster, A), "the alarm")

@@ -145,7 +145,7 @@ def test_a_jump_that_has_ended_is_forgotten_also_by_a_replica_that_was_away(tmp_
 
 def test_a_jump_is_flushed_although_nothing_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def steps(cluster: ClockedCluster) -> None:
-        engine = cluster.storage["storage-0-0"]._life.engine
+        engine = cluster.storage["storage-0-0"]._life_cycle.engine
         assert engine is not None
         flushed: list[bytes | None] = []
         before, sync = engine.get(CLOCK_KEY), engine.sync

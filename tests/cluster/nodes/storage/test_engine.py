@@ -252,7 +252,7 @@ def test_a_read_where_rows_were_evicted_does_not_walk_over_them(tmp_path: Path) 
     engine.close()
 
 
-def test_a_scan_that_an_ended_life_has_left_in_a_cycle_keeps_no_later_one_out(tmp_path: Path) -> None:
+def test_a_scan_that_an_ended_boot_has_left_in_a_cycle_keeps_no_later_one_out(tmp_path: Path) -> None:
     class Chore:
         """What holds its own half-done work."""
 

@@ -21,7 +21,7 @@ from timetier.cluster.model.keys import bucket_prefix, item_key
 from timetier.cluster.model.messages import Lost
 from timetier.cluster.nodes.replica.state.engine import EngineDamaged
 from timetier.cluster.nodes.replica.state.lost_timelines import read_lost, save_lost, timeline_in
-from timetier.cluster.nodes.replica.state.rows import IDENTITY_KEY, life_key, row_key
+from timetier.cluster.nodes.replica.state.rows import IDENTITY_KEY, boot_id_key, row_key
 from timetier.cluster.nodes.storage.rocksdb import excision
 from timetier.cluster.nodes.storage.rocksdb.engine import DAMAGED_FOLDER, RocksEngine
 from timetier.cluster.nodes.storage.rocksdb.excision import cut_out, damaged_table
@@ -32,7 +32,7 @@ from timetier.cluster.nodes.storage.rocksdb.wal_reader import LogFile, manifest_
 pytestmark = pytest.mark.medium
 
 SEEDS = range(int(os.environ.get("TESTS_BAD_BLOCK_SEEDS", "6")))
-FACTS = {IDENTITY_KEY: b"who", life_key(1): b"the second life"}
+FACTS = {IDENTITY_KEY: b"who", boot_id_key(1): b"the second life"}
 TIMELINES = 300
 Rows = dict[bytes, bytes]
 
@@ -48,7 +48,7 @@ def fill(folder: Path, random: Random, value_bytes: int = 100) -> Rows:
         for number in range(TIMELINES)
         for at in range(5)
     ]
-    rows = {name: random.randbytes(value_bytes) for name in names} | FACTS | {life_key(1): b"the first life"}
+    rows = {name: random.randbytes(value_bytes) for name in names} | FACTS | {boot_id_key(1): b"the first life"}
     engine = opener(folder, create=True)()
     for name, row in rows.items():
         engine.put(name, row)
@@ -63,7 +63,7 @@ def fill(folder: Path, random: Random, value_bytes: int = 100) -> Rows:
                 engine.put(name, rows.setdefault(name, b"") + b"!")
                 rows[name] += b"!"
         if count > 20:
-            engine.put(life_key(1), FACTS[life_key(1)])
+            engine.put(boot_id_key(1), FACTS[boot_id_key(1)])
     engine.commit()
     engine.sync()
     engine.space.stop()

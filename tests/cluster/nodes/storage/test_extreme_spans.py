@@ -23,7 +23,7 @@ from timetier.jobs.commands.explain import explanation_text
 
 RUINED = Path(__file__).parent / "testdata" / "least_bound.tar.xz"
 """The folders of `open_tiers` at commit da30ab8, without RocksDB's text logs, after a `put` for alice and for bob, and
-`delete_range("alice", before=-2**63)`: there, each life of each replica ends in the chore of that entry."""
+`delete_range("alice", before=-2**63)`: there, each boot of each replica ends in the chore of that entry."""
 
 ITEMS = [(MIN_TIMESTAMP, b""), (MIN_TIMESTAMP + 1, b""), (5, b""), (MAX_TIMESTAMP, b""), (MAX_TIMESTAMP, b"\xff" * 255)]
 KEYS = [item_key(*item) for item in ITEMS]

@@ -91,7 +91,7 @@ def test_a_deletion_is_erased_that_only_its_dead_proposer_knew_to_be_chosen(
             catching_up.cancel()
             await group.write(owner(1), DELETE, [item_key(0)], [b""])
             await group.stop(0)
-            replica = group.services[1]._life.replica
+            replica = group.services[1]._life_cycle.replica
             assert replica is not None
             assert replica.core.timelines.of(owner(1)).record is not None, "open at the peer, and unknown to replica 2"
             group.network.heal()

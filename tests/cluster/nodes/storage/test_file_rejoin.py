@@ -20,11 +20,11 @@ from timetier.cluster.model.keys import item_key
 from timetier.cluster.model.messages import (
     PUT,
     AskAccepted,
+    AskBootIds,
     AskChanged,
     AskCheckpoint,
     AskCheckpointPiece,
     AskDigests,
-    AskLives,
     CheckpointFiles,
     CheckpointPiece,
     Digests,
@@ -50,9 +50,9 @@ def is_last_file(message: Any) -> bool:
 
 
 def accept(group: RejoiningGroup, name: str, key: bytes, proposer: str) -> None:
-    life, replica = group.replica(proposer).core.life, group.replica(name)
-    value = Value(life, replica.core.wall_us(), [bytes(16)], bytes((PUT,)), [item_key(77)], [b"open"])
-    replica.acceptor.accept(replica.core.timelines.of(key), (5, life), value)
+    boot_id, replica = group.replica(proposer).core.boot_id, group.replica(name)
+    value = Value(boot_id, replica.core.wall_us(), [bytes(16)], bytes((PUT,)), [item_key(77)], [b"open"])
+    replica.acceptor.accept(replica.core.timelines.of(key), (5, boot_id), value)
 
 
 def test_writes_deletions_and_a_sink_during_the_copy_arrive(tmp_path: Path) -> None:
@@ -96,7 +96,7 @@ def test_what_only_the_other_peer_has_accepted_survives_a_copy_of_files(tmp_path
         key, promised, *_ = await group.fill(range(2))
         for name in (B, C):  # a majority: it is chosen, and may have been acknowledged
             accept(group, name, key, C)
-        ballot = (9, group.replica(B).core.life)
+        ballot = (9, group.replica(B).core.boot_id)
         group.replica(B).acceptor.promise(group.replica(B).core.timelines.of(promised), ballot)
         await group.storage[A]._anti_entropy._compare()
         since = group.replica(A).core.journal.question(1).since
@@ -560,7 +560,9 @@ def test_a_copy_that_a_move_overtakes_is_discarded_and_later_ones_are_used(tmp_p
 def test_a_move_that_begins_right_after_the_adoption_leads_to_rows(tmp_path: Path) -> None:
     async def scenario(group: MovingGroups) -> None:
         await group.fill(range(1))
-        goes_on = await group.wipe_until(lambda one: isinstance(one, AskLives) and group.count("rejoins_by_files") > 0)
+        goes_on = await group.wipe_until(
+            lambda one: isinstance(one, AskBootIds) and group.count("rejoins_by_files") > 0
+        )
         await group.move(2, batches=0)
         goes_on.set()
         await group.finish()

@@ -31,7 +31,7 @@ DIRECTORY_BYTES = 300  # the directory of a table's links in a bucket, with one 
 
 
 def core_of(cluster: StorageCluster, number: int) -> Core:
-    replica = cluster.services[number]._life.replica
+    replica = cluster.services[number]._life_cycle.replica
     assert replica is not None
     return replica.core
 

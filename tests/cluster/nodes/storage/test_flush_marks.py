@@ -33,13 +33,13 @@ def test_it_does_not_vote_with_a_replica_that_has_missed_the_same_writes(tmp_pat
     play(tmp_path, steps)
 
 
-def exchange(sender, life, flushed, receiver, own, opened_at=0, own_flushed=0):
-    sender.stamp(own[0], batch := PeerBatch(life, 0, 0, []), flushed)
+def exchange(sender, boot_id, flushed, receiver, own, opened_at=0, own_flushed=0):
+    sender.stamp(own[0], batch := PeerBatch(boot_id, 0, 0, []), flushed)
     return receiver.check(batch, own, opened_at, own_flushed)
 
 
 @pytest.mark.parametrize(
-    ("life", "opened_at", "flushed", "is_outdated"),
+    ("boot_id", "opened_at", "flushed", "is_outdated"),
     [
         ((0, 1, 6), 99, 500, True),  # later writes of its own hide nothing
         ((0, 1, 6), 100, 101, False),
@@ -48,9 +48,9 @@ def exchange(sender, life, flushed, receiver, own, opened_at=0, own_flushed=0):
         ((0, 2, 6), 0, 1, False),
     ],
 )
-def test_the_echo_of_write_100_outlasts_the_greeting_of_the_next_life(life, opened_at, flushed, is_outdated):
+def test_the_echo_of_write_100_outlasts_the_greeting_of_the_next_boot(boot_id, opened_at, flushed, is_outdated):
     before, peer, of_peer = FlushMarks(), FlushMarks(), (1, 1, 1)
     assert not exchange(peer, of_peer, 0, before, (0, 1, 5))
     assert not exchange(before, (0, 1, 5), 100, peer, of_peer)
-    assert not exchange(after := FlushMarks(), life, flushed, peer, of_peer)
-    assert ("snapshot" in exchange(peer, of_peer, 0, after, life, opened_at, flushed)) == is_outdated
+    assert not exchange(after := FlushMarks(), boot_id, flushed, peer, of_peer)
+    assert ("snapshot" in exchange(peer, of_peer, 0, after, boot_id, opened_at, flushed)) == is_outdated

@@ -72,7 +72,7 @@ class FullCluster(MarkedCluster):
     async def leave(self, share: float, names: list[str] = NODES) -> None:
         """Fill disks, except for a share of the reserve."""
         for name in names:
-            engine: Any = self.storage[name]._life.engine
+            engine: Any = self.storage[name]._life_cycle.engine
             engine.space._db.flush(wait=True)  # else a later flush would free the log's space
             await wait_for(partial(is_at_rest, engine.space), "RocksDB to rest")
             self.disks[name].fill(int(share * RESERVE))
@@ -176,7 +176,7 @@ def test_a_purge_that_cannot_go_on_says_how_much_each_node_lacks(tmp_path: Path)
     async def test(cluster: FullCluster) -> None:
         await cluster.leave(0.52)
         for node in cluster.storage.values():
-            engine: Any = node._life.engine
+            engine: Any = node._life_cycle.engine
             engine.space.layout = lambda: SstLayout([SstFile(0, b"", b"\xff", 20 * MIB)])
         await cluster.wipe(cluster.timelines[0])
         report = await cluster.run(purge=True, may_fail=True)
@@ -207,7 +207,7 @@ def test_a_quarter_of_a_replica_is_freed_in_steps_although_the_reserve_is_far_sm
                             break
                         items = [(f"owner-{random.randrange(300)}", at, random.randbytes(8_000)) for _ in range(60)]
                         await store.table("t" if at % 4 else "logs").put_many(items)
-                    await wait_for(partial(is_at_rest, node._life.engine.space), "RocksDB to rest")
+                    await wait_for(partial(is_at_rest, node._life_cycle.engine.space), "RocksDB to rest")
                     disk.fill(reserve - MIB)
                     await wait_for(lambda: not node.status()["takes_writes"], "the disk to be full")
                     await store.drop_table("logs")

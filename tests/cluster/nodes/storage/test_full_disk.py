@@ -149,7 +149,7 @@ def test_one_full_replica_costs_its_group_nothing_and_catches_up_when_there_is_r
                 await writer.check()
                 found[0].make_room()
                 await until_voting(cluster)
-                replica = cluster.services[0]._life.replica
+                replica = cluster.services[0]._life_cycle.replica
                 assert replica is not None
                 await wait_for(
                     lambda: all(replica.core.timelines.of(key).chosen == 1 for key in writer.acknowledged),
@@ -265,7 +265,7 @@ def test_a_timeline_whose_last_write_met_full_disks_can_be_read_all_the_same(tmp
 
 
 @pytest.mark.long
-def test_a_disk_that_somebody_else_fills_to_the_last_byte_ends_a_life_and_nothing_else(tmp_path: Path) -> None:
+def test_a_disk_that_somebody_else_fills_to_the_last_byte_ends_a_boot_and_nothing_else(tmp_path: Path) -> None:
     async def body() -> None:
         with disks(tmp_path, 0) as found:
             async with cluster_on(tmp_path, found, free_bytes=blind) as cluster:
@@ -327,9 +327,9 @@ def test_a_node_that_starts_on_a_full_disk_takes_nothing_for_damaged_and_starts_
                     assert await writer.write(first=number % 3) == 1
                 service = cluster.storage.pop("storage-0-0")
                 cluster.network.kill(service.name)
-                service._node.identity.begin_life()  # as after a crash: nothing was closed, so opening has to write
+                service._node.identity.begin_boot()  # as after a crash: nothing was closed, so opening has to write
                 found[0].fill()
-                engine, service._life.engine = service._life.engine, None
+                engine, service._life_cycle.engine = service._life_cycle.engine, None
                 assert engine is not None
                 engine.abandon()
                 await service.stop()
@@ -337,7 +337,7 @@ def test_a_node_that_starts_on_a_full_disk_takes_nothing_for_damaged_and_starts_
                 with pytest.raises((Unavailable, OSError), match="space"):
                     await cluster.start(0)
                 found[0].make_room()
-                found[0].fill(ENGINE_NEEDS_BYTES // 2)  # enough for a life to begin, not for its engine
+                found[0].fill(ENGINE_NEEDS_BYTES // 2)  # enough for a boot to begin, not for its engine
                 with pytest.raises(Unavailable, match="space"):
                     await cluster.start(0)
                 found[0].make_room()

@@ -90,10 +90,12 @@ def test_a_value_that_a_forgotten_vote_may_have_chosen_is_relearned(tmp_path: Pa
     async def steps(cluster: ClockedCluster) -> None:
         await cluster.table.put("o", 1, b"first")
         await asyncio.sleep(2)
-        life, key = (1, 1, 1), key_of(cluster, "o")
-        value = Value(life, cluster.now_us(), [bytes(16)], bytes([PUT]), [item_key(2)], [b"chosen"])
+        boot_id, key = (1, 1, 1), key_of(cluster, "o")
+        value = Value(boot_id, cluster.now_us(), [bytes(16)], bytes([PUT]), [item_key(2)], [b"chosen"])
         for node in (A, B):
-            cluster.storage[node]._steps.take(lambda r: r.acceptor.accept(r.core.timelines.of(key), (5, life), value))
+            cluster.storage[node]._steps.take(
+                lambda r: r.acceptor.accept(r.core.timelines.of(key), (5, boot_id), value)
+            )
         await lose(cluster, A, kinds.LOG, kinds.META, kinds.ITEM)
         await heal(cluster, A)
         await cluster.stop_nodes(B)
@@ -117,7 +119,7 @@ def test_only_what_peers_send_of_lost_timelines_counts_as_relearned(tmp_path: Pa
         await cluster.table.put("other", 1, b"x")
         await heal(cluster, A)
         assert cluster.storage[A].counters.totals["catch_up_bytes"]
-        replica = cluster.storage[A]._life.replica
+        replica = cluster.storage[A]._life_cycle.replica
         assert replica is not None
         assert not replica.core.timelines.relearned_bytes, "it would hide a peer that sends nothing"
 

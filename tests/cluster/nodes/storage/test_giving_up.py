@@ -64,7 +64,7 @@ def test_an_error_at_opening_that_passes_costs_no_data(tmp_path: Path, error: Ti
             assert (await cluster.put(TIRED, ALICE, rid(1), [(item_key(1), b"x")]))[0] == OK
             service = cluster.services[TIRED]
             complaints.error = error
-            service._life.end_after_error(EngineFailed("the disk stumbles"))
+            service._life_cycle.end_after_error(EngineFailed("the disk stumbles"))
             await wait_for(lambda: complaints.told >= 2, "two attempts")
             assert service.status()["state"] == "failed"
             assert error.message in service.status()["reason"]
@@ -126,7 +126,7 @@ def test_damage_that_stays_is_replaced_by_what_the_peers_have(tmp_path: Path) ->
             assert (await cluster.put(TIRED, ALICE, rid(1), [(item_key(1), b"x")]))[0] == OK
             complaints.error = Corrupt("Corruption: checksum mismatch")
             service, began = cluster.services[TIRED], now()
-            service._life.end_after_error(EngineFailed("the disk stumbles"))
+            service._life_cycle.end_after_error(EngineFailed("the disk stumbles"))
             # It is 0 only for moments: the next one begins at once, though its engine does not open yet.
             await wait_for(lambda: service.status()["incarnation"] != 1, "the data to be given up", 20)
             assert now() - began >= DAMAGED_FOR_S
@@ -138,12 +138,14 @@ def test_damage_that_stays_is_replaced_by_what_the_peers_have(tmp_path: Path) ->
 
 
 @pytest.mark.long
-def test_a_row_that_can_be_read_again_costs_a_life_and_no_data(tmp_path: Path) -> None:
+def test_a_row_that_can_be_read_again_costs_a_boot_and_no_data(tmp_path: Path) -> None:
     async def run() -> None:
         async with StorageCluster(tmp_path, CONFIG) as cluster:
             assert (await cluster.put(TIRED, ALICE, rid(1), [(item_key(1), b"x")]))[0] == OK
             service = cluster.services[TIRED]
-            service._life.end_after_error(EngineDamaged("Corruption: block checksum mismatch", rows=(b"", b"\xff")))
+            service._life_cycle.end_after_error(
+                EngineDamaged("Corruption: block checksum mismatch", rows=(b"", b"\xff"))
+            )
             assert service.status()["state"] == "failed"
             await cluster.ready()
             assert service.status()["incarnation"] == 1
@@ -168,7 +170,7 @@ def test_an_error_while_peers_are_asked_keeps_damaged_data_and_the_node_reopens(
             monkeypatch.setattr(life_cycle, "find_missing", fail)
             complaints.error = Corrupt("Corruption: checksum mismatch")
             service = cluster.services[TIRED]
-            service._life.end_after_error(EngineFailed("the disk stumbles"))
+            service._life_cycle.end_after_error(EngineFailed("the disk stumbles"))
             await wait_for(lambda: len(asked) >= 2, "two attempts", 20)
             assert "RuntimeError" in service.status()["reason"]
             complaints.error = None
@@ -190,20 +192,20 @@ def test_an_error_in_the_middle_of_a_scan_does_not_keep_the_database_locked(tmp_
                 raise EngineFailed("the disk stumbles")
 
             try:
-                scan(service._life.engine)
+                scan(service._life_cycle.engine)
             except EngineFailed as error:
-                service._life.end_after_error(error)
+                service._life_cycle.end_after_error(error)
             await wait_for(lambda: service.status()["state"] == "voting", "the next life", 20)
 
     virtual_time.run(run())
 
 
 @pytest.mark.long
-def test_an_engine_that_fails_to_close_does_not_keep_the_next_life_from_beginning(tmp_path: Path) -> None:
+def test_an_engine_that_fails_to_close_does_not_keep_the_next_boot_from_beginning(tmp_path: Path) -> None:
     async def run() -> None:
         async with StorageCluster(tmp_path, CONFIG) as cluster:
             service = cluster.services[TIRED]
-            engine: Any = service._life.engine
+            engine: Any = service._life_cycle.engine
             close = engine._watermark.close
 
             def fail() -> None:
@@ -211,7 +213,7 @@ def test_an_engine_that_fails_to_close_does_not_keep_the_next_life_from_beginnin
                 raise OSError(5, "Input/output error")
 
             engine._watermark.close = fail
-            service._life.end_after_error(EngineFailed("the disk stumbles"))
+            service._life_cycle.end_after_error(EngineFailed("the disk stumbles"))
             await wait_for(lambda: service.status()["state"] == "voting", "the next life", 20)
             assert service.status()["boot"] == 2
 

@@ -149,7 +149,7 @@ def test_a_node_estimates_its_owners_and_raises_alarms_while_its_caches_are_too_
             await group.stop(1)
             await group.stop(2)
             service = group.services[0]
-            replica = service._life.replica
+            replica = service._life_cycle.replica
             assert replica is not None
 
             async def advised() -> list[str]:

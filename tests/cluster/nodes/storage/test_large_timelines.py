@@ -21,7 +21,7 @@ LATE = "storage-0-2"
 
 
 def replica_of(cluster, name):
-    return cluster.storage[name]._life.replica
+    return cluster.storage[name]._life_cycle.replica
 
 
 async def reach(cluster, name, key, version):

@@ -1,4 +1,4 @@
-"""The states between the lives of a replica, and what it keeps until it is whole."""
+"""The states between the boots of a replica, and what it keeps until it is whole."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ def test_a_replica_that_has_given_up_its_data_can_only_learn_or_stop() -> None:
 
 
 @pytest.mark.medium
-def test_a_second_error_of_a_life_that_has_ended_begins_no_further_one(tmp_path: Path) -> None:
+def test_a_second_error_of_a_boot_that_has_ended_begins_no_further_one(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         node = cluster.storage[A]
         boot = node.status()["boot"]
-        node._life.end_after_error(EngineFailed("the first"))
-        node._life.end_after_error(EngineFailed("its consequence"))
+        node._life_cycle.end_after_error(EngineFailed("the first"))
+        node._life_cycle.end_after_error(EngineFailed("its consequence"))
         assert node.status()["reason"] == "the first"
-        await eventually(lambda: node._life.state is LifeState.OPEN)
+        await eventually(lambda: node._life_cycle.state is LifeState.OPEN)
         assert node.status()["boot"] == boot + 1
 
     play(tmp_path, steps, replicas=1)

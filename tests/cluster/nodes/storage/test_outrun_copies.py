@@ -7,7 +7,7 @@ from groups.scripted_group import ALICE
 from timetier.cluster.infra.scripting.effects import Sleep
 from timetier.cluster.model.messages import (
     NO_BALLOT,
-    NO_LIFE,
+    NO_BOOT_ID,
     CopiedEntries,
     CopiedReceipts,
     Entries,
@@ -35,7 +35,7 @@ def test_a_round_ends_however_fast_a_timeline_is_written(written):
     while next(script, None):
         assert chosen < 100 * LISTED, "it never ends"
         chosen += written
-        values = [Value(NO_LIFE, 0, [], b"", [], [])] * min(SENT, chosen - reached)
+        values = [Value(NO_BOOT_ID, 0, [], b"", [], [])] * min(SENT, chosen - reached)
         pause = script.send([CopiedEntries([Entries(ALICE, reached + 1, values, NO_BALLOT, chosen)])])
         assert isinstance(pause, Sleep)
         reached += len(values)
@@ -58,7 +58,7 @@ def test_a_throttled_copy_gains_on_the_kept_changes_of_a_timeline_that_is_writte
     script = copy._fetch("old", [Fetch(ALICE, 1)], {ALICE: LISTED})
     while next(script, None):
         assert chosen < 100 * LISTED, "it never ends"
-        piece = State(ALICE, chosen, NO_BALLOT, NO_LIFE, 0, 0, [], b"", b"", [], [])
+        piece = State(ALICE, chosen, NO_BALLOT, NO_BOOT_ID, 0, 0, [], b"", b"", [], [])
         piece.receipts = CopiedReceipts(reached, more=reached + SENT < chosen)
         script.send([CopiedEntries([piece])])
         reached += SENT

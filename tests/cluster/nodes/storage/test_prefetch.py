@@ -87,12 +87,12 @@ class Disk:
 
 
 class Node:
-    """Replica `number` of a cluster, in its present life."""
+    """Replica `number` of a cluster, in its present boot."""
 
     def __init__(self, cluster: StorageCluster, number: int) -> None:
         self.cluster = cluster
         self.service = cluster.services[number]
-        engine, replica = self.service._life.engine, self.service._life.replica
+        engine, replica = self.service._life_cycle.engine, self.service._life_cycle.replica
         assert isinstance(engine, RocksEngine)
         assert replica is not None
         self.engine, self.replica = engine, replica
@@ -234,12 +234,12 @@ def test_the_batches_of_a_peer_keep_their_order_and_hold_up_no_other_peer(tmp_pa
         delays, note_batch = node.prefetcher.delays, node.service._steps.shared_flush.note_batch
 
         def arrives(message: Any, reply: Any) -> bool:
-            if hasattr(message, "life"):
-                arrived[message.life[0]].append(message)
+            if hasattr(message, "boot_id"):
+                arrived[message.boot_id[0]].append(message)
             return delays(message, reply)
 
         def takes(batch: Any, now: float) -> None:
-            taken[batch.life[0]].append(batch)
+            taken[batch.boot_id[0]].append(batch)
             note_batch(batch, now)
 
         node.prefetcher.delays, node.service._steps.shared_flush.note_batch = arrives, takes  # type: ignore[method-assign]
@@ -345,10 +345,10 @@ def test_an_error_in_a_thread_fails_no_request_and_a_malformed_one_gets_its_usua
     run(tmp_path, test)
 
 
-def test_a_life_that_ends_during_a_read_closes_its_engine_after_it_and_the_next_one_begins(tmp_path: Path) -> None:
+def test_a_boot_that_ends_during_a_read_closes_its_engine_after_it_and_the_next_one_begins(tmp_path: Path) -> None:
     async def test(node: Node, disk: Disk) -> None:
         miss = await held_read(node, disk)
-        node.service._life.end_after_error(EngineFailed("the disk fails"))
+        node.service._life_cycle.end_after_error(EngineFailed("the disk fails"))
         await wait_for(lambda: node.engine.loader._is_stopped, "the engine is to be closed")
         assert hasattr(node.engine, "_db")
         disk.release()
@@ -465,7 +465,7 @@ def test_a_replica_finds_nearly_all_blocks_cached_in_a_tree_that_is_being_writte
                 items = [(item_key(entry), bytes(220))]
                 await asyncio.gather(*[cluster.put(0, key, rid(entry), items, seen=entry - 1) for key in OWNERS])
                 if entry % (ENTRIES // FILES) == 0:
-                    engine = cluster.services[0]._life.engine
+                    engine = cluster.services[0]._life_cycle.engine
                     assert isinstance(engine, RocksEngine)
                     engine._db.flush()
             for name, read in READS.items():

@@ -122,7 +122,7 @@ def run(folder: Path, body: Body, policy: TablePolicy = POLICY) -> None:
 
 
 def cores(tiers: OpenTiers) -> list[Core]:
-    replicas = [service._life.replica for service in tiers.storage.services.values()]
+    replicas = [service._life_cycle.replica for service in tiers.storage.services.values()]
     return [replica.core for replica in replicas if replica is not None]
 
 
@@ -454,7 +454,7 @@ def test_a_timeline_that_fails_to_load_is_not_in_the_way_of_others(
 def test_half_an_entry_never_reaches_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_columns: bool
 ) -> None:
-    """The life ends. The next one knows the timeline, unless the column path wrote it, which writes many at once."""
+    """The boot ends. The next one knows the timeline, unless the column path wrote it, which writes many at once."""
     failures = [ZeroDivisionError("planted")]
 
     def failing(engine: RocksEngine, names: list[bytes], contents: list[bytes]) -> None:
@@ -527,7 +527,7 @@ def test_links_that_cannot_be_read_take_out_their_bucket(
 ) -> None:
     async def body(tiers: OpenTiers) -> None:
         plant(monkeypatch, LinkIndex, "_parse", SYSTEM, replica=0)
-        tiers.storage.services[0]._life.replica.core.summaries.invalidate(BUCKET)  # type: ignore[union-attr]
+        tiers.storage.services[0]._life_cycle.replica.core.summaries.invalidate(BUCKET)  # type: ignore[union-attr]
         await ask(tiers, question)
         await expect_quarantine(tiers, THE_BUCKET, [0])
         assert not isinstance(await ask(tiers, question), Failure)
@@ -546,7 +546,7 @@ QUESTIONS: dict[str, tuple[Any, str, Callable[[OpenTiers], Message]]] = {
     "ages": (ages._Rows, "_state_of", lambda _: AskAges(b"t", pack_u32([BUCKET]), b"", pack_i64([0]))),
     "explain": (timeline_inspector, "_open", lambda _: AskTimeline(BAD, 1)),
     "restored": (restores, "_all_ids", lambda _: AskRestored("", 0)),
-    "accepted": (Acceptor, "accepted_value", lambda tiers: AskAccepted(cores(tiers)[1].life, 0, b"")),
+    "accepted": (Acceptor, "accepted_value", lambda tiers: AskAccepted(cores(tiers)[1].boot_id, 0, b"")),
     "copy": (CatchUp, "on_fetch", lambda _: CopyEntries([Fetch(BAD, 1)])),
     "mend": (CatchUp, "mend", lambda _: RepairTimelines([BAD], 1)),
 }

@@ -183,7 +183,7 @@ def test_a_damaged_database_is_noticed_and_what_is_lost_is_copied(tmp_path: Path
             writer = Writer(cluster)
             await writer.write(0, 8)
             folder = tmp_path / f"storage-0-{LOST}"
-            engine: Any = cluster.services[LOST]._life.engine
+            engine: Any = cluster.services[LOST]._life_cycle.engine
             written = engine._db.latest_sequence_number()
             first_bytes = {path.name: path.stat().st_size for path in (folder / "engine").glob("*.log")}
             # What was never flushed may be missing. The mark of how far flushes got follows them at some distance.
@@ -297,7 +297,7 @@ def test_a_replica_copies_more_timelines_than_it_keeps_in_memory(tmp_path: Path)
 
             def votes() -> bool:
                 nonlocal most
-                if (replica := service._life.replica) is not None and not replica.waits_for_disk:
+                if (replica := service._life_cycle.replica) is not None and not replica.waits_for_disk:
                     held = filter(None, map(replica.core.timelines.peek, timelines))
                     most = max(most, sum(one.last_write_batch > replica.core.durable for one in held))
                 assert most < 3 * limit, "copied timelines are not flushed, so none can leave memory"

@@ -93,7 +93,7 @@ def test_a_replica_that_was_away_catches_up_without_being_asked(tmp_path: Path) 
             for number in range(20):
                 assert (await cluster.put(FIRST, ALICE, rid(number), [(item_key(number), b"x")], seen=number))[0] == OK
             service = await cluster.start(THIRD)
-            replica = service._life.replica
+            replica = service._life_cycle.replica
             assert replica is not None
             await wait_for(lambda: replica.core.timelines.of(ALICE).chosen == 20, "the replica to catch up")
             assert len(await items_of(cluster, THIRD)) == 20
@@ -134,12 +134,12 @@ def test_another_replicas_database_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_failing_disk_ends_the_life_and_the_next_one_serves_again(tmp_path: Path) -> None:
+def test_a_failing_disk_ends_the_boot_and_the_next_one_serves_again(tmp_path: Path) -> None:
     async def run() -> None:
         async with StorageCluster(tmp_path) as cluster:
             assert (await cluster.put(FIRST, ALICE, rid(1), [(item_key(1), b"x")]))[0] == OK
             service = cluster.services[FIRST]
-            engine = service._life.engine
+            engine = service._life_cycle.engine
             assert engine is not None
 
             def refuse() -> None:
@@ -188,9 +188,9 @@ def test_a_fence_in_a_system_timeline_is_no_link(tmp_path: Path) -> None:
     virtual_time.run(run())
 
 
-def test_malformed_requests_are_refused_and_end_no_life(tmp_path: Path) -> None:
+def test_malformed_requests_are_refused_and_end_no_boot(tmp_path: Path) -> None:
     bad_key = ALICE[:-1]
-    life = (SECOND, 1, 1)
+    boot_id = (SECOND, 1, 1)
     requests: list[Message] = [
         Settle([bad_key], pack_i64([1]), 100),
         Settle([ALICE], b"odd", 100),
@@ -204,9 +204,9 @@ def test_malformed_requests_are_refused_and_end_no_life(tmp_path: Path) -> None:
         Write(1, [bad_key], [rid(1)], pack_i64([0]), b"short", pack_u32([1]), b"\x00", [item_key(1)], [b"x"], 10),
     ]
     peers: list[list[PeerMessage]] = [
-        [Prepare(bad_key, 1, (1, life))],
+        [Prepare(bad_key, 1, (1, boot_id))],
         [Chosen(ALICE, 2, NO_BALLOT)],
-        [Accept(ALICE, 2, (1, life), NO_BALLOT, Value(life, 0, [], b"\x00", [], []))],
+        [Accept(ALICE, 2, (1, boot_id), NO_BALLOT, Value(boot_id, 0, [], b"\x00", [], []))],
     ]
 
     async def run() -> None:
@@ -217,9 +217,9 @@ def test_malformed_requests_are_refused_and_end_no_life(tmp_path: Path) -> None:
                 answer = await cluster.client.call(f"storage-0-{FIRST}", request, 5.0)
                 assert not isinstance(answer, Checked) or not answer.keys, answer
             for messages in peers:
-                boot = service._node.identity.life_number
-                sender = cluster.services[life[0]]._node.identity.life_number
-                await service.handle(PeerBatch((life[0], 1, sender), 1, boot, messages))
+                boot = service._node.identity.boot_number
+                sender = cluster.services[boot_id[0]]._node.identity.boot_number
+                await service.handle(PeerBatch((boot_id[0], 1, sender), 1, boot, messages))
             assert (await cluster.put(FIRST, ALICE, rid(2), [(item_key(2), b"x")], seen=1)) == (OK, 2)
             assert service.status()["boot"] == 1
             assert "lives_ended_by_errors" not in service.counters.totals
@@ -228,14 +228,14 @@ def test_malformed_requests_are_refused_and_end_no_life(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_an_error_in_the_middle_of_a_step_ends_the_life_and_nothing_acknowledged_is_lost(tmp_path: Path) -> None:
-    """Memory may be ahead of the engine then, so the next life begins with what the disk has."""
+def test_an_error_in_the_middle_of_a_step_ends_the_boot_and_nothing_acknowledged_is_lost(tmp_path: Path) -> None:
+    """Memory may be ahead of the engine then, so the next boot begins with what the disk has."""
 
     async def run() -> None:
         async with StorageCluster(tmp_path) as cluster:
             assert (await cluster.put(FIRST, ALICE, rid(1), [(item_key(1), b"x")]))[0] == OK
             service = cluster.services[FIRST]
-            replica = service._life.replica
+            replica = service._life_cycle.replica
             assert replica is not None
 
             def fail(*_: object) -> None:
@@ -310,14 +310,14 @@ def test_a_storage_node_rejects_a_message_that_is_for_another_kind_of_node(tmp_p
 
 
 @pytest.mark.long
-def test_an_engine_that_does_not_even_close_is_let_go_and_the_next_life_opens_it(tmp_path: Path) -> None:
+def test_an_engine_that_does_not_even_close_is_let_go_and_the_next_boot_opens_it(tmp_path: Path) -> None:
     """On a full disk closing fails as well; its lock must not stay."""
 
     async def run() -> None:
         async with StorageCluster(tmp_path) as cluster:
             assert (await cluster.put(FIRST, ALICE, rid(1), [(item_key(1), b"x")]))[0] == OK
             service = cluster.services[FIRST]
-            engine = service._life.engine
+            engine = service._life_cycle.engine
             assert isinstance(engine, RocksEngine)
 
             class Stuck:
@@ -330,7 +330,7 @@ def test_an_engine_that_does_not_even_close_is_let_go_and_the_next_life_opens_it
                     raise OSError("no space left on device")
 
             engine._db = Stuck(engine._db)  # type: ignore[assignment]
-            service._life.end_after_error(EngineFailed("no space left on device"))
+            service._life_cycle.end_after_error(EngineFailed("no space left on device"))
             del engine
             await wait_for(lambda: service.status()["state"] == "voting", "the next life")
             question = ReadPages(1, [ALICE], [b""], pack_u32([1]), 3000)
@@ -343,7 +343,7 @@ def test_an_engine_that_does_not_even_close_is_let_go_and_the_next_life_opens_it
 
 @pytest.mark.long
 @pytest.mark.parametrize("step", ["sync", "scan"])
-def test_a_life_that_fails_to_begin_keeps_no_later_one_out(
+def test_a_boot_that_fails_to_begin_keeps_no_later_one_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     """The disk fails once more while the engine is opened again, before or within the replica's own beginning."""
@@ -363,7 +363,7 @@ def test_a_life_that_fails_to_begin_keeps_no_later_one_out(
                 return real(engine, *arguments, **more)
 
             monkeypatch.setattr(RocksEngine, step, fail_twice)
-            service._life.end_after_error(EngineFailed("no space left on device"))
+            service._life_cycle.end_after_error(EngineFailed("no space left on device"))
             await wait_for(lambda: service.status()["state"] == "voting", "a life that begins")
             assert failures == 2
             assert service.status()["boot"] == 2, "nobody has heard of the lives that did not begin"

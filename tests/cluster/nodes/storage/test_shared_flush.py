@@ -133,7 +133,7 @@ class Caller:
 
     async def begin(self, node: str, part: Write) -> asyncio.Task[None]:
         """Send a part, and return when all replicas have accepted it."""
-        cores = [replica.core for one in self._cluster.services.values() if (replica := one._life.replica)]
+        cores = [replica.core for one in self._cluster.services.values() if (replica := one._life_cycle.replica)]
         key = part.timelines[0]
         entry = max(core.timelines.of(key).chosen for core in cores) + 1
 
@@ -186,7 +186,7 @@ def test_the_engine_batch_waits_with_the_flush(tmp_path: Path, monkeypatch: pyte
         async with StorageCluster(tmp_path, never_resend) as cluster:
             caller, service, commits = Caller(cluster, virtual_time.clock()), cluster.services[0], []
             await caller.call(SPREAD)
-            engine = service._life.engine
+            engine = service._life_cycle.engine
             assert engine is not None
             for _ in range(10):
                 parts = caller.parts(SPREAD)

@@ -34,7 +34,7 @@ def shared(tmp_path: Path) -> Path:
 
 
 def node(tmp_path: Path, name: str = "storage-0-0") -> Identity:
-    """The data folder of a node, opened for its next life."""
+    """The data folder of a node, opened for its next boot."""
     return open_identity(tmp_path / name, "cluster", name, may_format=True)
 
 
@@ -57,12 +57,12 @@ def write_and_let_go(shared: Path, identity: Identity, version: int) -> None:
     os.close(home._file)
 
 
-def test_the_next_life_of_a_folder_has_the_same_memory(tmp_path: Path, shared: Path) -> None:
+def test_the_next_boot_of_a_folder_has_the_same_memory(tmp_path: Path, shared: Path) -> None:
     identity = node(tmp_path)
     write_and_let_go(shared, identity, 7)
-    identity.begin_life()
+    identity.begin_boot()
     assert version_in(shared, identity, [1, 2]) == 7
-    identity.begin_life()
+    identity.begin_boot()
     assert version_in(shared, identity, [1, 2]) == 7
     identity.close()
 
@@ -72,15 +72,15 @@ def test_memory_of_another_share_of_the_buckets_incarnation_or_boot_of_the_machi
 ) -> None:
     identity = node(tmp_path)
     write_and_let_go(shared, identity, 7)
-    identity.begin_life()
+    identity.begin_boot()
     assert version_in(shared, identity, [1, 2, 3]) == -1
-    identity.begin_life()
+    identity.begin_boot()
     write_and_let_go(shared, identity, 8)
     identity.begin_incarnation(2)
     assert version_in(shared, identity, [1, 2]) == -1
-    identity.begin_life()
+    identity.begin_boot()
     write_and_let_go(shared, identity, 9)
-    identity.begin_life()
+    identity.begin_boot()
     (tmp_path / "boot_id").write_text("another")
     monkeypatch.setattr(version_home, "BOOT_ID", tmp_path / "boot_id")
     assert version_in(shared, identity, [1, 2]) == -1

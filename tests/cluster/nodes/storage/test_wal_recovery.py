@@ -112,18 +112,18 @@ def test_any_page_that_was_never_flushed_may_be_missing(tmp_path: Path, seed: in
 
 
 def test_a_killed_process_loses_nothing_that_it_wrote(tmp_path: Path) -> None:
-    """Over many lives, each of which goes on where the last one was killed."""
-    for life in range(8):
-        recorder = Recorder(tmp_path / f"{life}", life)
+    """Over many boots, each of which goes on where the last one was killed."""
+    for boot in range(8):
+        recorder = Recorder(tmp_path / f"{boot}", boot)
         recorder.batches = len(list(recorder.engine.scan(b"batch-", b"batch.")))
-        assert recorder.batches >= 20 * life
+        assert recorder.batches >= 20 * boot
         recorder.write(20)
-        if life % 3:
+        if boot % 3:
             recorder.sync()
-        if life % 2:
+        if boot % 2:
             recorder.engine._db.flush()
             recorder.write(5)
-        recorder.copy(tmp_path / f"{life + 1}")
+        recorder.copy(tmp_path / f"{boot + 1}")
         recorder.engine.close()
     assert len(reopened(tmp_path / "8" / "engine")) == recorder.batches
 

@@ -22,7 +22,7 @@ def test_that_is_no_difference_but_a_lost_tombstone_is(tmp_path, monkeypatch):
 
     async def steps(cluster):
         def engine(name):
-            return cluster.storage[name]._life.replica.core.engine
+            return cluster.storage[name]._life_cycle.replica.core.engine
 
         def tombstone(owner):
             return row_key(timeline_key(b"t", owner, cluster.topology.buckets), item_key(1), 2)

@@ -49,7 +49,7 @@ def test_tables_tiers_and_verify(tmp_path: Path) -> None:
             with pytest.raises(InvalidRequest, match="no table"):
                 next(script)
 
-        replica = cluster.storage["storage-0-1"]._life.replica
+        replica = cluster.storage["storage-0-1"]._life_cycle.replica
         assert replica is not None
         engine = replica.core.engine
         prefix = rows_prefix(parts_timeline(timeline_of(cluster, "a")))

@@ -25,7 +25,7 @@ async def plant(cluster, values):
     await asyncio.sleep(3)
     timeline = timeline_key(b"t", owner.encode(), cluster.topology.buckets)
     names = [row_key(timeline, item_key(at), 1) for at in range(len(values))]
-    engine = cluster.storage[A]._life.replica.core.engine
+    engine = cluster.storage[A]._life_cycle.replica.core.engine
     engine.put(names[-1], engine.get(names[-1]).replace(b"100 EUR", b"900 EUR"))
     await cluster.restart(A)
     await asyncio.sleep(20)
@@ -60,7 +60,7 @@ def test_a_cache_node_that_has_not_heard_of_a_repair_is_named(tmp_path):
 def test_the_differing_items_of_a_long_timeline_are_shown_where_they_differ(tmp_path):
     async def steps(cluster):
         _, names = await plant(cluster, [b"." * 100_000 + b"100 EUR\x1b"] * 8)
-        cluster.storage[A]._life.replica.core.engine.delete(names[1])
+        cluster.storage[A]._life_cycle.replica.core.engine.delete(names[1])
         (difference,) = (await cluster.run(verify_replicas(cluster.store.view.routing))).differences
         missing, wrong = await cluster.run(differing_items(cluster.topology, difference, 10))
         assert (missing.timestamp, missing.copies[0], wrong.timestamp) == (1, None, 7)

@@ -143,7 +143,7 @@ def test_answers_that_end_within_items_or_log_add_up(tmp_path: Path, monkeypatch
         (whole,) = (await look(tiers)).tables
         monkeypatch.setattr(ages, "ROWS_PER_ANSWER", 5)
         for service in tiers.storage.services.values():
-            core = service._life.replica.core  # type: ignore[union-attr]
+            core = service._life_cycle.replica.core  # type: ignore[union-attr]
             core.settings = replace(core.settings, slice_rows=5)
         (parts,) = (await look(tiers)).tables
         assert parts.storage_items == whole.storage_items

@@ -15,12 +15,12 @@ from timetier.cluster.infra.scripting.digest_reports import DIFFERS, UNDECIDED
 from timetier.cluster.infra.scripting.effects import Call, CallFailed, Sleep
 from timetier.cluster.model.keys import bucket_prefix, split_timeline, timeline_key
 from timetier.cluster.model.messages import (
+    AskBootIds,
     AskDigests,
-    AskLives,
     BarTimelines,
+    BootIds,
     Digests,
     Failure,
-    Lives,
     Message,
     Pong,
     RepairTimelines,
@@ -51,8 +51,8 @@ class Node:
     before: Callable[[], None] = lambda: None
 
     def answer(self, nodes: list[Node], message: Message) -> Message | CallFailed:
-        if isinstance(message, AskLives):
-            return Lives((0, 1, 1), True, [])
+        if isinstance(message, AskBootIds):
+            return BootIds((0, 1, 1), True, [])
         self.before()
         if self.reason:
             return Failure("Unavailable", self.reason)

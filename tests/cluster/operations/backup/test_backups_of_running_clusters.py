@@ -265,7 +265,7 @@ def test_what_a_lagging_replica_lacks_is_in_the_backup(tmp_path: Path) -> None:
                 acknowledged[timeline] = await old.put(timeline, {item_key(3): timeline})
             expected = await old.pages(list(acknowledged))
             assert {timeline: page[0] for timeline, page in expected.items()} == acknowledged
-            lagging = old.storage["storage-0-0"]._life.replica
+            lagging = old.storage["storage-0-0"]._life_cycle.replica
             assert lagging is not None
             assert max(lagging.core.timelines.chosen_of([known])) < 2
             assert not any(lagging.core.timelines.chosen_of(fresh))
@@ -301,7 +301,7 @@ def test_a_first_write_that_no_replica_at_hand_knows_to_be_chosen_is_in_the_back
             await old.stop_nodes("storage-0-1")
             old.network.heal()
             old.network.register("storage-0-0", handle)
-            replicas = [old.storage[f"storage-0-{number}"]._life.replica for number in (0, 2)]
+            replicas = [old.storage[f"storage-0-{number}"]._life_cycle.replica for number in (0, 2)]
             assert [replica and replica.core.timelines.of(timeline).chosen for replica in replicas] == [0, 0]
             await take(old, target, "one")  # which asks storage-0-0 first, and storage-0-2 what else there is
         async with ScriptedCluster(tmp_path / "b", name="b") as new:

@@ -96,8 +96,8 @@ class Watched(ScriptedCluster):
         return handle
 
     def replica(self, name: str) -> Any:
-        life: Any = self.storage[name]._life
-        return life.replica
+        life_cycle: Any = self.storage[name]._life_cycle
+        return life_cycle.replica
 
     def buffered(self, name: str) -> list[bytes]:
         return [summary.timeline for summary in self.replica(name).restores._bulk._buffer.summaries]

@@ -78,8 +78,8 @@ async def restore(cluster: ScriptedCluster, target: Target, settings: RestoreSet
 
 
 def core_of(cluster: ScriptedCluster) -> Any:
-    life: Any = cluster.storage["storage-0-0"]._life
-    return life.replica.core
+    life_cycle: Any = cluster.storage["storage-0-0"]._life_cycle
+    return life_cycle.replica.core
 
 
 def rows_of(cluster: ScriptedCluster, kind: bytes) -> dict[bytes, bytes]:
@@ -148,7 +148,7 @@ def test_a_backup_leaves_out_old_ids_after_the_upgrade_and_no_retry_is_applied_t
             assert await write(old, RETRIED, FIRST_ATTEMPT) == (OK, 1)
             await asyncio.sleep(1)
             for service in old.storage.values():
-                service._life.require_replica().old_entries.hurry()  # as when the entry is old
+                service._life_cycle.require_replica().old_entries.hurry()  # as when the entry is old
             await asyncio.sleep(10)
             assert await ids_in_backup(old, young, "one") == [[(1, [FIRST_ATTEMPT])]]
             monkeypatch.setattr(order, "YOUNG_S", ALL_OLD.young_s)

@@ -106,7 +106,7 @@ def play(folder, steps, **shape):
 
 
 def replica_of(cluster, node):
-    return cluster.storage[node]._life.replica
+    return cluster.storage[node]._life_cycle.replica
 
 
 def open_cuts(cluster):
@@ -348,7 +348,7 @@ async def purge(cluster):
 
 def compact(cluster):
     """Replace all files of a lone replica."""
-    space = cluster.storage["storage-0-0"]._life.rocks.space
+    space = cluster.storage["storage-0-0"]._life_cycle.rocks.space
     space._db.flush(wait=True)
     space._db.compact_range(None, None)
     return space

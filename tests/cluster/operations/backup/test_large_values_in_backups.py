@@ -152,8 +152,8 @@ def test_a_bucket_that_moves_between_a_head_and_its_parts(tmp_path: Path) -> Non
 def test_it_ends_although_uploads_outrun_the_log_between_any_two_pieces(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         for node in cluster.storage.values():
-            assert node._life.replica is not None
-            core = node._life.replica.core
+            assert node._life_cycle.replica is not None
+            core = node._life_cycle.replica.core
             core.settings = replace(core.settings, log_keep_bytes=10)
         await cluster.table.put_many([("a", at, in_parts(at)) for at in range(5)])
 

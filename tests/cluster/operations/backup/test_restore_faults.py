@@ -511,7 +511,7 @@ def test_a_sink_at_work_does_not_make_an_empty_cluster_count_as_used(tmp_path: P
             for pair in ((0, 1), (0, 2), (1, 2)):
                 new.network.cut(*(f"storage-0-{replica}" for replica in pair))
             record = asyncio.create_task(new.put(run_timeline(new.topology.buckets), {item_key(0, b"run"): b"{}"}))
-            replicas = [service._life.replica for service in new.storage.values()]
+            replicas = [service._life_cycle.replica for service in new.storage.values()]
             await wait_for(
                 lambda: any(r and r.core.timelines.in_memory() for r in replicas), "the write to be under way"
             )

@@ -110,7 +110,7 @@ def test_acknowledged_writes_that_the_survivor_has_only_accepted_are_kept(
         await cluster.table.delete_timeline(wiped)
         await cluster.table.delete_range(cut, before=3)
         await asyncio.sleep(0.01)
-        replica = cluster.storage[SURVIVOR]._life.replica
+        replica = cluster.storage[SURVIVOR]._life_cycle.replica
         assert replica and all(replica.core.timelines.of(timeline_of(cluster, owner)).record for owner in owners)
 
     async def after(cluster: ClockedCluster) -> None:

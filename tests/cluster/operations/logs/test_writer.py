@@ -41,11 +41,11 @@ def texts(folder: Path) -> list[str]:
 def test_a_log_begins_with_version_and_folder_is_private_and_outlives_its_process(tmp_path: Path) -> None:
     data = tmp_path / "data"
     with generous_umask():
-        for life in range(2):
+        for boot in range(2):
             start_log(data, "cold-0-1")
             start_log(data, "cold-0-1")
             logger.debug("not this")
-            logger.warning("%s: life %d", "cold-0-1", life)
+            logger.warning("%s: life %d", "cold-0-1", boot)
             texts(data)
             stop_log()
     logger.warning("nor this")

@@ -21,7 +21,7 @@ def test_a_batch_that_is_copied_costs_nothing_until_it_is_sealed(
 ) -> None:
     async def body() -> None:
         async with RebalancingCluster(tmp_path) as cluster:
-            replica = cluster.storage["storage-1-0"]._life.replica
+            replica = cluster.storage["storage-1-0"]._life_cycle.replica
             assert replica is not None
             handover, now = replica.handover, asyncio.get_running_loop().time
             compared = Mock(wraps=handover.record_comparison)

@@ -46,7 +46,7 @@ def test_a_large_bucket_leaves_the_files_as_a_range_and_can_return(
             bucket = min(one for one in moving if one + 1 not in moving)
             (leaves,), (stays,) = timelines_in(cluster, bucket, 1), timelines_in(cluster, bucket + 1, 1)
             node = cluster.storage["storage-0-0"]
-            engine = node._life.engine
+            engine = node._life_cycle.engine
             assert isinstance(engine, RocksEngine)
 
             def rows() -> list[int]:
@@ -144,7 +144,7 @@ def test_a_replica_that_has_missed_a_move_lists_its_timelines_in_parts(
             monkeypatch.setattr(Handover, "moving_list", watched)
             await cluster.start_storage(1, 2)
             await cluster.move(2)
-            replica = cluster.storage["storage-1-2"]._life.replica
+            replica = cluster.storage["storage-1-2"]._life_cycle.replica
             assert replica is not None
             assert replica.core.timelines.chosen_of(keys) == [1] * len(keys)
             assert max(listed) == LEAST_LATE_BUCKETS

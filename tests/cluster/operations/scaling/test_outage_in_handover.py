@@ -77,7 +77,7 @@ def test_a_third_group_keeps_no_bucket_sealed(tmp_path, mover_dies):
             assert await cluster.table.count(owner) == 2
             await asyncio.sleep(5)
             assert cluster.topology.growth.moved == moved + 1, "the move waits, with nothing sealed"
-            replicas = [cluster.storage[name]._life.replica for name in ("storage-0-0", "storage-2-0")]
+            replicas = [cluster.storage[name]._life_cycle.replica for name in ("storage-0-0", "storage-2-0")]
             assert not any(replica.handover.is_sealed for replica in replicas)
         await cluster.table.put(following, 1, b"after")
 

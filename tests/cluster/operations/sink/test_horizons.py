@@ -60,7 +60,7 @@ def test_an_item_with_an_expired_timestamp_is_taken_under_no_owner(tmp_path: Pat
 def test_a_cluster_without_items_stays_empty_for_a_restore(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
         await tiers.sink(HORIZON)
-        replicas = [node._life.replica for node in tiers.storage.services.values()]
+        replicas = [node._life_cycle.replica for node in tiers.storage.services.values()]
         assert all(one is not None and one.restores.is_empty() for one in replicas)
 
     run(tmp_path, body)

@@ -87,7 +87,7 @@ def test_a_watch_that_resumes_beyond_the_log_gets_the_newer_items(
     for value in values:
         table.append(owner, value)
     key = timeline_key(b"t", owner.encode(), gateway.store.buckets)
-    replicas = [node._life.replica for node in gateway.tiers.tiers.storage.services.values()]
+    replicas = [node._life_cycle.replica for node in gateway.tiers.tiers.storage.services.values()]
 
     async def floors() -> list[int]:
         return [replica.core.timelines.of(key).floor for replica in replicas if replica is not None]

@@ -151,7 +151,7 @@ def test_blocks_that_were_rewritten_without_an_owner_are_not_read(
         await tiers.table.put_many([(owner, stamp, b"v") for owner in neighbours for stamp in stamps])
         await sunk(tiers, stamps)
         await tiers.table.delete_range("alice", after=stamps[0])
-        replicas = [node._life.replica for node in tiers.storage.services.values()]
+        replicas = [node._life_cycle.replica for node in tiers.storage.services.values()]
         await wait_for(lambda: all(one and one.core.wipes.held for one in replicas), "the deletion to be noted")
         assert (await tiers.sink(NOW_US, "later")).blocks
         await tiers.agree()

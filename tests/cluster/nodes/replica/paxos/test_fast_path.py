@@ -177,12 +177,12 @@ def test_an_accepted_entry_is_told_in_full_while_it_is_open() -> None:
     for at, key in enumerate(timelines):
         timeline = core.timelines.of(key)
         assert timeline.record is not None
-        assert (timeline.record.ballot, timeline.record.origin) == ((0, core.life), core.life)
+        assert (timeline.record.ballot, timeline.record.origin) == ((0, core.boot_id), core.boot_id)
         assert timeline.record.vote
         assert (timeline.record.request_ids, timeline.record.keys) == ([rid(200 + at)], [item_key(7)])
         value = group.replica(0).acceptor.accepted_value(timeline)
         assert value is not None
-        assert (value.kinds, value.values, value.origin) == (bytes((PUT,)), [b"v"], core.life)
+        assert (value.kinds, value.values, value.origin) == (bytes((PUT,)), [b"v"], core.boot_id)
 
 
 def test_a_system_timeline_never_goes_the_usual_way() -> None:

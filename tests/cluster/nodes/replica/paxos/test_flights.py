@@ -112,10 +112,15 @@ def test_what_a_flight_says_is_what_single_messages_would_say() -> None:
     written(group, 0, timelines, 2)
     (message,) = heard.of(Accepts)
     assert isinstance(message, Accepts)
-    life = group.replica(0).core.life
+    boot_id = group.replica(0).core.boot_id
     for timeline, accept in zip(timelines, singles(message), strict=True):
-        assert (accept.timeline, accept.entry, accept.ballot, accept.before) == (timeline, 2, (0, life), (0, life))
-        assert (accept.value.origin, accept.value.keys, accept.value.values) == (life, [item_key(2)], [b"v2"])
+        assert (accept.timeline, accept.entry, accept.ballot, accept.before) == (
+            timeline,
+            2,
+            (0, boot_id),
+            (0, boot_id),
+        )
+        assert (accept.value.origin, accept.value.keys, accept.value.values) == (boot_id, [item_key(2)], [b"v2"])
 
 
 def test_a_timeline_that_a_peer_has_promised_away_does_not_hold_up_the_others() -> None:
@@ -125,7 +130,7 @@ def test_a_timeline_that_a_peer_has_promised_away_does_not_hold_up_the_others() 
     group.run(1)
     odd = timelines[7]
     for peer in (1, 2):
-        group.inject(3 - peer, peer, Prepare(odd, 2, (1, group.replica(3 - peer).core.life)))
+        group.inject(3 - peer, peer, Prepare(odd, 2, (1, group.replica(3 - peer).core.boot_id)))
     heard = Heard(group)
     written(group, 0, timelines, 2)  # the odd one by a higher round
     votes = heard.of(AcceptedAll)
@@ -187,13 +192,13 @@ def test_a_flight_is_repeated_word_for_word() -> None:
     group.send(0, write_to(timelines, 2))
     (first,) = heard.of(Accepts)
     assert isinstance(first, Accepts)
-    life = group.replica(1).core.life
-    theirs = Value(life, 0, [rid(7)], bytes((PUT,)), [item_key(7)], [b"theirs"])
+    boot_id = group.replica(1).core.boot_id
+    theirs = Value(boot_id, 0, [rid(7)], bytes((PUT,)), [item_key(7)], [b"theirs"])
     before = group.replica(0).core.timelines.of(lost).ballot
     for peer in (1, 2):
-        source = life[0] if peer != life[0] else 2
-        group.inject(source, peer, Prepare(lost, 2, (1, life)), Accept(lost, 2, (1, life), before, theirs))
-    group.inject(1, 0, Nack(lost, 2, (0, group.replica(0).core.life), (1, life)))
+        source = boot_id[0] if peer != boot_id[0] else 2
+        group.inject(source, peer, Prepare(lost, 2, (1, boot_id)), Accept(lost, 2, (1, boot_id), before, theirs))
+    group.inject(1, 0, Nack(lost, 2, (0, group.replica(0).core.boot_id), (1, boot_id)))
     group.run_until(lambda: group.chosen(0, lost) == 2)
     assert group.chosen(0, other) == 1
     heard.clear()
@@ -216,7 +221,7 @@ def test_a_flight_that_is_repeated_when_it_is_chosen_costs_one_answer() -> None:
     group.inject(0, 1, message)
     group.run(0.1)
     answers = [one for source, _, one in later if source == 1]
-    assert answers == [AcceptedAll(message.number, group.replica(0).core.life, b"")]
+    assert answers == [AcceptedAll(message.number, group.replica(0).core.boot_id, b"")]
     assert chosen(group, 1, timelines) == {2}
 
 
@@ -275,10 +280,10 @@ def test_a_flight_whose_columns_do_not_fit_is_refused_as_a_whole() -> None:
     timelines = owned_by(0)
     written(group, 0, timelines, 1)
     group.run(1)
-    life = group.replica(0).core.life
+    boot_id = group.replica(0).core.boot_id
     one = item_key(2)
     whole = Accepts(
-        9, life, (0, life), timelines[:1], pack_i64([2]), pack_i64([1]), pack_u32([1]), rid(9), pack_u32([1]),
+        9, boot_id, (0, boot_id), timelines[:1], pack_i64([2]), pack_i64([1]), pack_u32([1]), rid(9), pack_u32([1]),
         bytes((PUT,)), [one], [b"x"],
     )  # fmt: skip
     assert flights.is_sound(whole)
@@ -298,7 +303,7 @@ def test_a_flight_whose_columns_do_not_fit_is_refused_as_a_whole() -> None:
     assert group.replica(1).core.counters.totals["malformed_peer_messages"] == 8
     assert group.replica(1).core.timelines.of(timelines[0]).accepted == NO_BALLOT
     group.inject(0, 1, whole)
-    assert group.replica(1).core.timelines.of(timelines[0]).accepted == (0, life)
+    assert group.replica(1).core.timelines.of(timelines[0]).accepted == (0, boot_id)
 
 
 def test_a_flight_for_which_nobody_waits_any_more_is_forgotten() -> None:

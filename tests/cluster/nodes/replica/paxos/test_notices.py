@@ -144,7 +144,7 @@ def test_patience_returns_after_a_hurry() -> None:
 
 
 def is_open(cluster: StorageCluster, number: int) -> bool:
-    replica = cluster.services[number]._life.replica
+    replica = cluster.services[number]._life_cycle.replica
     assert replica is not None
     return replica.core.timelines.of(ALICE).accepted != NO_BALLOT
 
@@ -182,7 +182,7 @@ def test_consumers_listings_and_cuts_end_the_wait(tmp_path: Path, message: Messa
 
 def test_no_notice_waits_while_a_consumer_does(tmp_path: Path) -> None:
     async def scenario(cluster: StorageCluster) -> None:
-        replica = cluster.services[THIRD]._life.replica
+        replica = cluster.services[THIRD]._life_cycle.replica
         assert replica is not None
         message = AwaitTableChanges(b"t", replica.core.journal.end(), ALL_PARTITIONS, 10_000)
         waiting = asyncio.create_task(cluster.client.call(f"storage-0-{THIRD}", message, 20.0))

@@ -1,4 +1,4 @@
-"""A replica that has restarted writes without a Prepare, and never displaces what its earlier life has got chosen."""
+"""A replica that has restarted writes without a Prepare, and never displaces what its earlier boot has got chosen."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ on_every_path = pytest.mark.parametrize("path", PATHS)
 
 
 class Group(ScriptedGroup):
-    """Its timelines have one entry, of the first replica's first life."""
+    """Its timelines have one entry, of the first replica's first boot."""
 
     def __init__(self, path):
         super().__init__(1)
         self.timelines, self.items = PATHS[path]
         assert self.version_of(self.write(1)) == 1
         self.run(3.0)
-        self.members[FIRST].engine.sync()  # its meta rows, so that the next life knows the entries as chosen
+        self.members[FIRST].engine.sync()  # its meta rows, so that the next boot knows the entries as chosen
 
     def write(self, number, replica=FIRST):
         count = len(self.timelines)
@@ -94,7 +94,7 @@ def test_with_one_peer_down_the_proposer_votes_in_its_place_without_a_time_out(p
     assert (group.counted("prepares"), group.counted("own_votes_for_offers")) == (0, len(group.timelines))
 
 
-def test_an_offer_yields_to_the_chosen_value_of_an_earlier_life():
+def test_an_offer_yields_to_the_chosen_value_of_an_earlier_boot():
     for path in PATHS:
         group = Group(path)
         group.write(2)
@@ -142,7 +142,7 @@ def test_a_promise_keeps_the_proposer_from_voting_for_its_offer():
         group.cut_power()
         group.cut_off(THIRD)
         token = group.write(2)
-        group.inject(THIRD, FIRST, Prepare(ALICE, 2, (1, group.replica(THIRD).core.life)))
+        group.inject(THIRD, FIRST, Prepare(ALICE, 2, (1, group.replica(THIRD).core.boot_id)))
         assert group.version_of(token) == 2
         assert group.replica(FIRST).core.timelines.of(ALICE).ballot[0] > 1
 
@@ -187,8 +187,8 @@ def test_a_node_offers_once_it_has_caught_up(tmp_path):
             for number in range(3):
                 await cluster.stop(number)
             node = await cluster.start(0)
-            assert node._life.replica is not None
-            core = node._life.replica.core
+            assert node._life_cycle.replica is not None
+            core = node._life_cycle.replica.core
             while_alone = core.makes_offers
             await cluster.start(1)
             await wait_for(lambda: node.status()["catch_up"]["is_caught_up"])

@@ -10,7 +10,7 @@ from interaction.text import owner_key
 from support.play_script import play_script
 from timetier.cluster.infra.scripting.effects import Call, Sleep
 from timetier.cluster.model.keys import item_key
-from timetier.cluster.model.messages import POINT, AcceptedList, Check, Life, Message, pack_i64, pack_u32
+from timetier.cluster.model.messages import POINT, AcceptedList, BootId, Check, Message, pack_i64, pack_u32
 from timetier.cluster.nodes.storage.catch_up import catch_up
 
 
@@ -220,7 +220,7 @@ def test_a_learner_that_can_be_compared_with_no_peer_votes_and_they_catch_up_wit
     assert group.replica(1).core.timelines.of(owner_key("alice")).chosen == 21
 
 
-def test_a_learner_takes_no_answer_of_another_life_than_the_one_that_was_fenced() -> None:
+def test_a_learner_takes_no_answer_of_another_boot_than_the_one_that_was_fenced() -> None:
     """A process of a peer that was replaced meanwhile may still run, and its folder may be an old one."""
     interpreter = Interpreter()
     play(
@@ -237,7 +237,7 @@ def test_a_learner_takes_no_answer_of_another_life_than_the_one_that_was_fenced(
         """,
     )
     asker, at, question = interpreter.questions("r0")[0]
-    old: Life = (0, 1, 0)
+    old: BootId = (0, 1, 0)
     said = answer_by_hand(interpreter, asker, at, AcceptedList([], b"", [], [], [], -1, b"", old))
     assert f"r2 is copying: r0: responded as incarnation {old}" in said
     assert "r2 asks r0: " in play(interpreter, "rejoin r2")

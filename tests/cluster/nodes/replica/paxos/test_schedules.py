@@ -61,7 +61,7 @@ def test_nothing_is_told_of_a_state_that_is_not_yet_on_disk() -> None:
     group = ScriptedGroup(30)
     group.put_many(FIRST, 1, 1)
     group.run(1)
-    second = group.replica(SECOND).core.life
+    second = group.replica(SECOND).core.boot_id
     told: list[PeerMessage] = []
 
     def hear(source: int, _target: int, message: PeerMessage) -> bool:
@@ -115,11 +115,11 @@ def test_a_claim_of_round_zero_is_checked_against_the_entry_before(entry: int) -
     if entry > 1:
         group.put_many(FIRST, 1, 1)
         group.run(1)
-    second, first = group.replica(SECOND).core.life, group.replica(FIRST).core.life
+    second, first = group.replica(SECOND).core.boot_id, group.replica(FIRST).core.boot_id
     timeline = group.replica(THIRD).core.timelines.of(ALICE)
     open_accept(group, THIRD, (0, second), b"a", entry=entry)
     assert timeline.accepted == NO_BALLOT
-    group.members[FIRST].boot += 1  # a later life of the rightful replica may offer
+    group.members[FIRST].boot += 1  # a later boot of the rightful replica may offer
     later = (FIRST, 1, group.members[FIRST].boot)
     batch = PeerBatch(later, 1, 1, [], [1])
     group.replica(THIRD).peer(group.now, FIRST, batch)
@@ -135,11 +135,11 @@ def test_a_state_has_no_rows_of_the_open_entry_and_replaces_those_of_the_receive
     group = ScriptedGroup(36)
     group.put_many(FIRST, 1, 1)
     group.run(1)
-    open_accept(group, THIRD, (1, group.replica(SECOND).core.life), b"a")
-    open_accept(group, FIRST, (2, group.replica(SECOND).core.life), b"b")
+    open_accept(group, THIRD, (1, group.replica(SECOND).core.boot_id), b"a")
+    open_accept(group, FIRST, (2, group.replica(SECOND).core.boot_id), b"b")
     group.cut_off(THIRD)
     version = group.version(ALICE, (FIRST, SECOND))
-    open_accept(group, FIRST, (7, group.replica(SECOND).core.life), b"c", entry=version + 1)
+    open_accept(group, FIRST, (7, group.replica(SECOND).core.boot_id), b"c", entry=version + 1)
     assert group.replica(FIRST).core.timelines.of(ALICE).accepted != NO_BALLOT
     group.replica(FIRST).core.timelines.of(ALICE).floor = version  # as after a state transfer
     group.cut.clear()
@@ -152,7 +152,7 @@ def test_a_state_has_no_rows_of_the_open_entry_and_replaces_those_of_the_receive
     assert item_key(ord("a")) not in group.shown(THIRD)
 
 
-def test_a_peers_life_is_on_disk_before_it_hears_from_us() -> None:
+def test_a_peers_boot_is_on_disk_before_it_hears_from_us() -> None:
     group = ScriptedGroup(38)
     group.put_many(FIRST, 1, 1)
     group.run(1)
@@ -170,11 +170,11 @@ def test_a_peers_life_is_on_disk_before_it_hears_from_us() -> None:
     assert group.held
     group.crash(FIRST)
     group.start(FIRST)
-    assert group.replica(FIRST).core.lives[SECOND] == later
+    assert group.replica(FIRST).core.boot_ids[SECOND] == later
 
 
 def test_an_old_folder_put_back_is_fenced_and_has_answered_nothing() -> None:
-    """Its later life is known to its peers. A folder of the life that has just ended looks like a restart to them."""
+    """Its later boot is known to its peers. A folder of the boot that has just ended looks like a restart to them."""
     group = ScriptedGroup(40)
     group.put_many(FIRST, 1, 3)
     group.run(1)
@@ -395,9 +395,9 @@ def test_a_fenced_replica_sends_nothing_more() -> None:
     group.holds = lambda source, _t, _m: source == THIRD
     replica = group.replica(THIRD)
     accept = Accept(ALICE, 2, (1, (SECOND, 1, 1)), NO_BALLOT, Value((SECOND, 1, 1), 0, [rid(2)], b"", [], []))
-    batch = PeerBatch(group.replica(SECOND).core.life, 1, 1, [accept])
+    batch = PeerBatch(group.replica(SECOND).core.boot_id, 1, 1, [accept])
     replica.peer(group.now, SECOND, batch)
-    replica.peer(group.now, FIRST, PeerBatch(group.replica(FIRST).core.life, 1, 9, []))
+    replica.peer(group.now, FIRST, PeerBatch(group.replica(FIRST).core.boot_id, 1, 9, []))
     assert replica.state == FENCED
     group.pump(THIRD)
     group.run(1)

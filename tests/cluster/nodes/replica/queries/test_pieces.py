@@ -72,7 +72,7 @@ def test_only_the_newest_items_come_and_each_timeline_says_where_it_goes_on() ->
 def test_a_piece_has_no_row_of_an_open_entry() -> None:
     group = ScriptedGroup(2)
     put(group, ALICE, 0)
-    open_accept(group, SECOND, (0, group.replica(FIRST).core.life), b"o")
+    open_accept(group, SECOND, (0, group.replica(FIRST).core.boot_id), b"o")
     found = pieces(group, SECOND, ALICE)
     assert (found.values, unpack_i64(found.chosen)) == ([b"v"], [1])
 
@@ -109,7 +109,7 @@ def test_the_head_of_a_timeline_with_an_open_entry_behind_its_meta_row_is_not_co
     put(group, ALICE, 0)
     core = group.replica(SECOND).core
     core.timelines.evict(core.timelines.of(ALICE))
-    open_accept(group, SECOND, (0, group.replica(FIRST).core.life), b"o")
+    open_accept(group, SECOND, (0, group.replica(FIRST).core.boot_id), b"o")
     group.cut_off(SECOND)
     group.run(0.01)
     core.timelines.evict(core.timelines.of(ALICE))

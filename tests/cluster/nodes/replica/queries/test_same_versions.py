@@ -110,7 +110,7 @@ def test_a_timeline_that_was_never_heard_of_is_told_by_key_and_then_by_digest() 
 def test_a_proof_with_changes_tells_of_an_open_entry() -> None:
     group = ScriptedGroup(3)
     write_entries(group, 1)
-    ballot = (1, group.replica(SECOND).core.life)
+    ballot = (1, group.replica(SECOND).core.boot_id)
     open_accept(group, THIRD, ballot, b"a")
     group.replica(THIRD).durable(group.now, group.members[THIRD].engine.sync())
     answer, _ = group.replica(THIRD).reads.same(AskSame(question(1).digests, pack_i64([1]), with_changes=True))
@@ -120,8 +120,8 @@ def test_a_proof_with_changes_tells_of_an_open_entry() -> None:
 def test_an_open_entry_makes_a_timeline_another_until_it_is_chosen_and_fsynced() -> None:
     group = ScriptedGroup(3)
     write_entries(group, 1)
-    life = group.replica(SECOND).core.life
-    ballot = (1, life)
+    boot_id = group.replica(SECOND).core.boot_id
+    ballot = (1, boot_id)
     assert is_same(group, THIRD, 1)
     open_accept(group, THIRD, ballot, b"a")
     assert not is_same(group, THIRD, 1)
@@ -138,7 +138,7 @@ def test_an_open_entry_makes_a_timeline_another_until_it_is_chosen_and_fsynced()
 def test_a_promise_alone_leaves_the_version_as_it_is_once_it_is_on_disk() -> None:
     group = ScriptedGroup(4)
     write_entries(group, 2)
-    group.inject(SECOND, THIRD, Prepare(ALICE, 3, (4, group.replica(SECOND).core.life)))
+    group.inject(SECOND, THIRD, Prepare(ALICE, 3, (4, group.replica(SECOND).core.boot_id)))
     group.run(0.1)
     assert is_same(group, THIRD, 2)
 
@@ -146,9 +146,9 @@ def test_a_promise_alone_leaves_the_version_as_it_is_once_it_is_on_disk() -> Non
 def test_what_a_learner_has_copied_as_accepted_is_another_version() -> None:
     group = ScriptedGroup(5)
     write_entries(group, 1)
-    core, life = group.replica(THIRD).core, group.replica(SECOND).core.life
-    value = Value(life, 0, [rid(9)], bytes((PUT,)), [item_key(9)], [b"x"])
-    group.replica(THIRD).acceptor.learn(core.timelines.of(ALICE), (2, life), value)
+    core, boot_id = group.replica(THIRD).core, group.replica(SECOND).core.boot_id
+    value = Value(boot_id, 0, [rid(9)], bytes((PUT,)), [item_key(9)], [b"x"])
+    group.replica(THIRD).acceptor.learn(core.timelines.of(ALICE), (2, boot_id), value)
     group.run(0.1)
     assert not is_same(group, THIRD, 1)
 
@@ -221,10 +221,10 @@ def test_a_replica_that_does_not_vote_answers_nothing_and_columns_must_fit() -> 
     assert isinstance(group.call(SECOND, AskSame(b"", b"")), Same)
 
 
-# ---------------------------------------------------------------- lives
+# ---------------------------------------------------------------- boots
 
 
-def test_the_next_life_knows_at_once_what_was_clean_and_that_it_was_chosen() -> None:
+def test_the_next_boot_knows_at_once_what_was_clean_and_that_it_was_chosen() -> None:
     """Its disk holds the last entry as accepted only: the note that it was chosen is lost with the process."""
     group = ScriptedGroup(10)
     write_entries(group, 5)
@@ -252,7 +252,7 @@ def test_an_acceptance_that_was_acknowledged_or_lost_is_never_hidden_by_the_cach
     write_entries(group, 1)
     group.run(1)  # until it is written down that entry 1 is chosen
     group.members[THIRD].engine.sync()
-    ballot = (1, group.replica(SECOND).core.life)
+    ballot = (1, group.replica(SECOND).core.boot_id)
     open_accept(group, THIRD, ballot, b"a")
     group.members[THIRD].engine.crash(keep=kept)
     group.members[THIRD].replica = None
@@ -264,7 +264,7 @@ def test_an_acceptance_that_was_acknowledged_or_lost_is_never_hidden_by_the_cach
     assert is_same(group, THIRD, 1) == (not kept)
 
 
-def test_an_old_folder_finds_nothing_in_the_memory_of_its_later_life() -> None:
+def test_an_old_folder_finds_nothing_in_the_memory_of_its_later_boot() -> None:
     group = ScriptedGroup(12)
     write_entries(group, 2)
     group.crash(THIRD)
@@ -295,7 +295,7 @@ def horizon_hash_of(group: ScriptedGroup, number: int) -> int:
     return answer.horizon_hash
 
 
-def test_the_horizon_hash_follows_the_horizons_and_not_links_replicas_or_lives() -> None:
+def test_the_horizon_hash_follows_the_horizons_and_not_links_replicas_or_boots() -> None:
     group = ScriptedGroup(13)
     write_entries(group, 1)
     (first,) = {horizon_hash_of(group, number) for number in range(3)}
@@ -320,9 +320,9 @@ def test_the_horizon_hash_follows_the_horizons_and_not_links_replicas_or_lives()
 def test_a_replica_that_has_only_accepted_a_horizon_has_a_horizon_hash_of_its_own_also_after_a_start() -> None:
     group = ScriptedGroup(15)
     seen = {horizon_hash_of(group, THIRD)}
-    life = group.replica(FIRST).core.life
-    value = Value(life, 1, [bytes(16)], bytes((PUT,)), [HORIZON_KEY], [struct.pack("<q", 50)])
-    group.replica(THIRD).acceptor.accept(group.replica(THIRD).core.timelines.of(SYSTEM), (1, life), value)
+    boot_id = group.replica(FIRST).core.boot_id
+    value = Value(boot_id, 1, [bytes(16)], bytes((PUT,)), [HORIZON_KEY], [struct.pack("<q", 50)])
+    group.replica(THIRD).acceptor.accept(group.replica(THIRD).core.timelines.of(SYSTEM), (1, boot_id), value)
     seen.add(group.replica(THIRD).core.summaries.horizon_hash)
     group.replica(THIRD).core.engine.commit()
     seen.add(
@@ -333,9 +333,9 @@ def test_a_replica_that_has_only_accepted_a_horizon_has_a_horizon_hash_of_its_ow
 
 def test_the_horizon_hash_is_shared_again_when_the_bucket_of_an_accepted_horizon_has_left() -> None:
     group = ScriptedGroup(15)
-    shared, replica, life = horizon_hash_of(group, THIRD), group.replica(THIRD), group.replica(FIRST).core.life
-    value = Value(life, 1, [bytes(16)], bytes((PUT,)), [HORIZON_KEY], [struct.pack("<q", 50)])
-    replica.acceptor.accept(replica.core.timelines.of(SYSTEM), (1, life), value)
+    shared, replica, boot_id = horizon_hash_of(group, THIRD), group.replica(THIRD), group.replica(FIRST).core.boot_id
+    value = Value(boot_id, 1, [bytes(16)], bytes((PUT,)), [HORIZON_KEY], [struct.pack("<q", 50)])
+    replica.acceptor.accept(replica.core.timelines.of(SYSTEM), (1, boot_id), value)
     assert replica.core.summaries.horizon_hash != shared
     replica.core.owned = BucketSet.of((), replica.core.buckets)
     cleanup = MovedCleanup(replica.core)
@@ -388,7 +388,7 @@ class SharedCluster(StorageCluster):
 
 
 def knows(cluster: StorageCluster, number: int, version: int) -> bool:
-    replica = cluster.services[number]._life.replica
+    replica = cluster.services[number]._life_cycle.replica
     return replica is not None and replica.core.versions.look_up([ALICE]) == [version]
 
 
@@ -400,14 +400,14 @@ async def others_of(cluster: StorageCluster, number: int, version: int) -> list[
 
 
 @pytest.mark.long
-def test_a_node_whose_cache_fails_in_the_middle_of_a_move_begins_another_life_without_that_row(tmp_path: Path) -> None:
+def test_a_node_whose_cache_fails_in_the_middle_of_a_move_begins_another_boot_without_that_row(tmp_path: Path) -> None:
     async def run() -> None:
         async with SharedCluster(tmp_path) as cluster:
             item = (item_key(1), b"x")
             assert await cluster.put(FIRST, ALICE, rid(1), [item]) == (OK, 1)
             await wait_for(lambda: knows(cluster, FIRST, 1), "the version to be clean")
             service = cluster.services[FIRST]
-            broken = service._life.replica
+            broken = service._life_cycle.replica
             assert broken is not None
             cache = broken.core.versions.cache
             row = cache._row_of(struct.unpack_from("<Q", broken.core.versions.digest(ALICE))[0])
@@ -419,7 +419,7 @@ def test_a_node_whose_cache_fails_in_the_middle_of_a_move_begins_another_life_wi
             broken.core.versions.cache = mock.Mock(wraps=cache, differing=fail)  # a compiled one can't be patched
             message = question(1, seed=digest_seed(cluster.topology.secret))
             assert isinstance(await cluster.client.call(service.name, message, 5.0), Failure)
-            await wait_for(lambda: service._life.replica not in (None, broken), "the next life")
+            await wait_for(lambda: service._life_cycle.replica not in (None, broken), "the next life")
             await cluster.ready()
             assert not knows(cluster, FIRST, 1)
             assert service.status()["versions"]["warm"] < cache.entries

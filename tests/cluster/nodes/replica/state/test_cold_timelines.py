@@ -196,7 +196,7 @@ def test_an_open_entry_behind_a_current_meta_row_is_not_overlooked() -> None:
         group = ScriptedGroup(7, NO_META_ROWS)
         put(group, 1)
         evict(group, [ALICE])
-        ballot = 0, group.replica(OWN).core.life
+        ballot = 0, group.replica(OWN).core.boot_id
         open_accept(group, PEER, ballot, b"x")
         leave(group)
         assert is_plain_meta(group.members[PEER].engine.get(meta_key(ALICE)) or b"")
@@ -227,7 +227,7 @@ def test_a_promise_takes_the_place_of_the_ballot_in_the_meta_row() -> None:
     group = ScriptedGroup(8)
     put(group, 1)
     evict(group, [ALICE])
-    first, promised = group.replica(OWN).core.first_ballot, (4, group.replica(THIRD).core.life)
+    first, promised = group.replica(OWN).core.first_ballot, (4, group.replica(THIRD).core.boot_id)
     group.inject(THIRD, PEER, Prepare(ALICE, 2, promised))
     evict(group, [ALICE])
     timeline = group.replica(PEER).core.timelines.of(ALICE)

@@ -265,8 +265,8 @@ def test_horizons_are_known_after_a_restart_at_once_and_after_a_crash_in_the_mid
         assert summaries.known[place].horizon == 35 and not summaries.stale
     group.run_until(lambda: all(group.votes(number) for number in range(3)))
     replica = group.replica(FIRST)
-    value = Value(replica.core.life, 1, [], bytes((PUT,)), [horizon_key(b"t")], [struct.pack("<q", 45)])
-    replica.acceptor.accept(replica.core.timelines.of(SYSTEM), (7, replica.core.life), value)
+    value = Value(replica.core.boot_id, 1, [], bytes((PUT,)), [horizon_key(b"t")], [struct.pack("<q", 45)])
+    replica.acceptor.accept(replica.core.timelines.of(SYSTEM), (7, replica.core.boot_id), value)
     group.members[FIRST].engine.sync()
     group.crash(FIRST)
     group.start(FIRST)

@@ -55,7 +55,7 @@ def compare_all(group: ReplicaGroup) -> int:
 
 
 def compared(group: ReplicaGroup, number: int) -> int:
-    """Timelines that a replica has compared in its present life."""
+    """Timelines that a replica has compared in its present boot."""
     return group.replica(number).core.counters.totals.get("catch_up_compared", 0)
 
 
@@ -249,7 +249,7 @@ def test_a_slice_of_trimming_reads_little_however_much_a_row_names() -> None:
     write(group, names(3), 2)
     replica, engine = group.replica(0), group.members[0].engine
     for number in range(30):
-        engine.put(journal_key((replica.core.life[2], 1_000 + number)), bytes(BYTES_AT_ONCE // 3))
+        engine.put(journal_key((replica.core.boot_id[2], 1_000 + number)), bytes(BYTES_AT_ONCE // 3))
     replica.core.journal._facts.size = 1 << 30
     left, more = [journal_rows(group, 0)], True
     while more:

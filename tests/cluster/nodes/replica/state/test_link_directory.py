@@ -170,7 +170,7 @@ def test_after_a_restart_a_read_loads_only_the_links_that_it_needs(tmp_path: Pat
                 await cluster.start_storage(0, replica)
             await cluster.ready()
 
-            cores = [node._life.replica.core for node in cluster.storage.values() if node._life.replica]
+            cores = [node._life_cycle.replica.core for node in cluster.storage.values() if node._life_cycle.replica]
             for core in cores:
                 core.settings = replace(core.settings, link_cache_bytes=1_000)
 

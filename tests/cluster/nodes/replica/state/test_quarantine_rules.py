@@ -29,7 +29,7 @@ def replica_with(kept: Quarantine | None, engine: MemoryEngine | None = None, **
     return Replica(
         replica=0,
         replicas=3,
-        life=(0, 1, 1),
+        boot_id=(0, 1, 1),
         buckets=BUCKETS,
         owned=range(BUCKETS),
         engine=engine or MemoryEngine(),

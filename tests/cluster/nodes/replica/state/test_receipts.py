@@ -130,7 +130,7 @@ def test_only_the_receipts_that_a_replica_lacks_are_sent_and_none_are_skipped() 
     for key in range(1, 21):
         put(group, FIRST, key)
     group.cut, group.holds = set(), lambda _source, _target, message: isinstance(message, State)
-    group.inject(THIRD, FIRST, Fetch(ALICE, 1, receipts_to=18))  # as from a life that has lost them since
+    group.inject(THIRD, FIRST, Fetch(ALICE, 1, receipts_to=18))  # as from a boot that has lost them since
     (state,) = group.held[0][2].messages
     assert isinstance(state, State) and state.receipts and [row[0] for row in state.receipts.rows] == [19, 20]
     group.inject(FIRST, THIRD, state)
@@ -178,7 +178,7 @@ def test_a_condition_on_an_item_survives_the_loss_of_its_entry() -> None:
     group.put_many(FIRST, 1, 1)
     group.run(0.1)
     for number, peer in ((SECOND, THIRD), (THIRD, SECOND)):
-        open_accept(group, number, (1, group.replica(peer).core.life), b"o")
+        open_accept(group, number, (1, group.replica(peer).core.boot_id), b"o")
     message = write_message(ALICE, rid(2), [(1, b"", b"y")], seen=1, if_version=1)
     message.by_item = b"\x01"
     assert call(group, FIRST, message).outcomes[0] == OK

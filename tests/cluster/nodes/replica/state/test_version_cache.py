@@ -1,4 +1,4 @@
-"""The version cache against a plain model, its memory over lives, and a process that is killed while it writes."""
+"""The version cache against a plain model, its memory over boots, and a process that is killed while it writes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from timetier.cluster.nodes.replica.state.version_cache import (
 )
 from timetier.cluster.nodes.storage.version_memory import SharedVersions
 
-OWNER = CacheOwner(b"somebody", life=1, past=None, seed=7)
+OWNER = CacheOwner(b"somebody", boot_id=1, past=None, seed=7)
 
 
 def memory_of(rows: int) -> bytearray:
@@ -134,10 +134,10 @@ def test_an_empty_digest_and_a_torn_column_are_no_entries() -> None:
     assert rows_in(HEADER_BYTES + ROW_BYTES) == 1
 
 
-# ---------------------------------------------------------------- lives
+# ---------------------------------------------------------------- boots
 
 
-def test_the_next_life_finds_everything_but_what_was_dirty_or_torn() -> None:
+def test_the_next_boot_finds_everything_but_what_was_dirty_or_torn() -> None:
     memory = memory_of(50)
     names = digests(60)
     first = VersionCache(memory, OWNER)
@@ -147,7 +147,7 @@ def test_the_next_life_finds_everything_but_what_was_dirty_or_torn() -> None:
     torn = first._row_of(struct.unpack_from("<Q", names[10])[0])
     first._sequence[torn] += np.uint64(1)  # as a process leaves it that is killed while it moves entries
     kept = first.entries - int(np.count_nonzero(first._low[torn]))
-    second = VersionCache(memory, CacheOwner(b"somebody", life=2, past=1, seed=7))
+    second = VersionCache(memory, CacheOwner(b"somebody", boot_id=2, past=1, seed=7))
     assert second.warm == second.entries == kept
     assert not second._sequence[torn]
     found = second.look_up(b"".join(names))
@@ -163,8 +163,8 @@ def test_the_next_life_finds_everything_but_what_was_dirty_or_torn() -> None:
 @pytest.mark.parametrize(
     ("changed", "why"),
     [
-        (CacheOwner(b"somebody", 9, None, 7), "the first life of a folder follows none"),
-        (CacheOwner(b"somebody", 9, 2, 7), "another life was in between"),
+        (CacheOwner(b"somebody", 9, None, 7), "the first boot_id of a folder follows none"),
+        (CacheOwner(b"somebody", 9, 2, 7), "another boot_id was in between"),
         (CacheOwner(b"another", 2, 1, 7), "another node, incarnation or share of the buckets"),
         (CacheOwner(b"somebody", 2, 1, 8), "digests of another seed"),
     ],
@@ -176,7 +176,7 @@ def test_memory_of_somebody_else_is_emptied(changed: CacheOwner, why: str) -> No
     cache = VersionCache(memory, changed)
     assert cache.warm == cache.entries == 0, why
     assert cache.look_up(b"".join(names)) == [DIRTY] * 60
-    again = VersionCache(memory, CacheOwner(changed.name, 10, changed.life, changed.seed))
+    again = VersionCache(memory, CacheOwner(changed.name, 10, changed.boot_id, changed.seed))
     note(again, names[:1], [3])
     assert VersionCache(memory, CacheOwner(changed.name, 11, 10, changed.seed)).look_up(names[0]) == [3]
 
@@ -205,12 +205,12 @@ import numpy as np
 from pathlib import Path
 from timetier.cluster.nodes.replica.state.version_cache import CacheOwner, VersionCache
 from timetier.cluster.nodes.storage.version_memory import SharedVersions
-life, seed = int(sys.argv[3]), int(sys.argv[4])
+boot_id, seed = int(sys.argv[3]), int(sys.argv[4])
 home = SharedVersions(Path(sys.argv[1]), Path(sys.argv[2]), 4096 + 200 * 60)
-cache = home.open(CacheOwner(b"somebody", life, life - 1, 7))
+cache = home.open(CacheOwner(b"somebody", boot_id, boot_id - 1, 7))
 names = [random.Random(f"0 {n}").randbytes(16) for n in range(400)]
 rng = random.Random(seed)
-version = life * 1_000_000
+version = boot_id * 1_000_000
 print("warm", cache.warm, flush=True)
 while True:
     # As a replica does: dirty, then the engine's write, which is the line here, then clean.
@@ -235,8 +235,8 @@ def test_a_process_killed_at_any_moment_leaves_nothing_older_than_what_it_has_to
     answered = warm = 0
     with tempfile.TemporaryDirectory(prefix="timetier-test-", dir=shared_folder(tmp_path)) as shared:
         path = Path(shared) / "timetier-x.versions"
-        for life in range(2, 14, 2):
-            arguments = [str(path), str(tmp_path), str(life), str(rng.getrandbits(32))]
+        for boot_id in range(2, 14, 2):
+            arguments = [str(path), str(tmp_path), str(boot_id), str(rng.getrandbits(32))]
             process = subprocess.Popen([sys.executable, "-c", WRITER, *arguments], stdout=subprocess.PIPE, bufsize=0)
             assert process.stdout is not None
             first = process.stdout.readline()
@@ -253,18 +253,18 @@ def test_a_process_killed_at_any_moment_leaves_nothing_older_than_what_it_has_to
             for line in text.split(b"\n")[:-1]:
                 number, version = map(int, line.split())
                 told[number] = max(told.get(number, 0), version)
-            found = reader(path, tmp_path, life + 1).look_up(b"".join(names))
+            found = reader(path, tmp_path, boot_id + 1).look_up(b"".join(names))
             for number, version in enumerate(found):
-                assert version in (DIRTY, told.get(number)), f"timeline {number} of life {life}"
+                assert version in (DIRTY, told.get(number)), f"timeline {number} of boot_id {boot_id}"
             answered += len(found) - found.count(DIRTY)
     assert answered > 100, "some entries were clean when it was killed"
-    assert warm > 100, "the next life found them"
+    assert warm > 100, "the next boot_id found them"
 
 
-def reader(path: Path, data_folder: Path, life: int) -> VersionCache:
-    """The cache in a life of this process; the file is let go of, so that the next process may have it."""
+def reader(path: Path, data_folder: Path, boot_id: int) -> VersionCache:
+    """The cache in a boot of this process; the file is let go of, so that the next process may have it."""
     home = SharedVersions(path, data_folder, 4096 + 200 * 60)
-    cache = home.open(CacheOwner(b"somebody", life, life - 1, 7))
+    cache = home.open(CacheOwner(b"somebody", boot_id, boot_id - 1, 7))
     os.close(home._file)
     return cache
 

@@ -23,7 +23,7 @@ def test_an_answer_fails_if_what_it_is_about_was_deleted_meanwhile(tmp_path: Pat
             timelines = [cluster.key("t", b"owner-%d" % number) for number in range(300)]
             await asyncio.gather(*(cluster.put(timeline, {item_key(1): b"value"}) for timeline in timelines))
             await cluster.sink("t", 100, "first")
-            replica = cluster.storage["storage-0-1"]._life.replica
+            replica = cluster.storage["storage-0-1"]._life_cycle.replica
             assert replica is not None
             moving = pack_u32(sorted(cluster.moving()))
             question = Dump(bytes(4), 1 << 22) if kind is Dump else AskOverlay(b"t", moving, b"", 1 << 20)

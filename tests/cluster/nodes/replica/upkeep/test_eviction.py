@@ -109,7 +109,7 @@ def test_a_link_without_later_versions_needs_that_of_its_rule() -> None:
     assert link.needed_version(int(link.owner_hashes()[0])) == 7
 
 
-def test_an_eviction_that_a_crash_cut_short_is_finished_by_the_next_life() -> None:
+def test_an_eviction_that_a_crash_cut_short_is_finished_by_the_next_boot() -> None:
     group = ReplicaGroup(3, settings=ReplicaSettings(meta_delay_s=60))
     group.put(FIRST, ALICE, rid(1), [(n, b"", b"x") for n in range(20)])
     commit(group, FIRST, link_of(1), 2, 0)

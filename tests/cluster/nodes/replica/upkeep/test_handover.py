@@ -105,7 +105,7 @@ def test_a_replica_that_lost_what_it_had_sealed_has_no_say_about_it() -> None:
 def test_what_a_replica_has_of_an_earlier_stay_says_nothing_about_the_last_one() -> None:
     """Replica 0 of group 1 has accepted [old] in the first stay, and was away in the second one.
 
-    The lives of both groups have the same numbers, so each replica 0 may propose without asking others.
+    The boots of both groups have the same numbers, so each replica 0 may propose without asking others.
     """
     groups = RebalancingGroups()
     groups.write((0, 0), KEY, b"a")

@@ -73,11 +73,11 @@ def test_an_idle_replica_flushes_a_state_that_nobody_asks_it_to_confirm() -> Non
     groups.groups[1].run(1.0)
     replica = groups.replica((1, 0))
     replica.handover.place(groups.growth, share_of(MAP, groups.growth, 1))
-    assert not replica.lives().votes
+    assert not replica.boot_ids().votes
     groups.groups[1].pump(0)
     groups.groups[1].run(1.0)
-    assert replica.lives().votes
-    assert replica.lives().growth == groups.growth
+    assert replica.boot_ids().votes
+    assert replica.boot_ids().growth == groups.growth
 
 
 def test_a_replica_that_has_not_copied_a_bucket_proposes_nothing_in_it() -> None:

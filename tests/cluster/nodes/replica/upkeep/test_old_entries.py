@@ -301,7 +301,7 @@ def test_an_entry_that_stays_open_is_settled() -> None:
     group = ScriptedGroup(1, SETTINGS)
     group.put_many(FIRST, 1, 1)
     group.run(0.1)
-    open_accept(group, SECOND, (1, group.replica(THIRD).core.life), b"a")
+    open_accept(group, SECOND, (1, group.replica(THIRD).core.boot_id), b"a")
     group.cut = {frozenset((SECOND, THIRD))}
     work(group)
     assert group.chosen(SECOND) == 2
@@ -651,7 +651,7 @@ def test_a_value_that_is_accepted_during_a_large_transfer_is_not_kept() -> None:
     work(group)
     group.holds = lambda _source, _target, message: isinstance(message, State) and not message.next
     catch_up(group)
-    open_accept(group, THIRD, (5, group.replica(SECOND).core.life), b"w")
+    open_accept(group, THIRD, (5, group.replica(SECOND).core.boot_id), b"w")
     assert b"w" in [row[-1:] for row in rows(group, THIRD, b"R" + ALICE).values()]
     group.release()
     group.run(0.2)

@@ -48,16 +48,16 @@ def values_in(groups: RebalancingGroups, number: int) -> list[bytes]:
 def test_news_of_a_decision_that_come_after_the_seal_leave_no_meta_row_behind() -> None:
     """With a meta row but no rows, the replica would not copy the timeline when it returns."""
     groups = RebalancingGroups()
-    life, replica, one = groups.replica((0, FIRST)).core.life, groups.replica((0, SECOND)), pack_u32([1])
+    boot_id, replica, one = groups.replica((0, FIRST)).core.boot_id, groups.replica((0, SECOND)), pack_u32([1])
 
     def tell(message: Accepts | ChosenAll) -> None:
-        replica.peer(groups.groups[0].now, FIRST, PeerBatch(life, *replica.core.life[1:], [message]))
+        replica.peer(groups.groups[0].now, FIRST, PeerBatch(boot_id, *replica.core.boot_id[1:], [message]))
 
     columns = [KEY], pack_i64([1]), pack_i64([1]), one, bytes(16), one, bytes((PUT,)), [item_key(1)], [b"a"]
-    tell(Accepts(1, life, NO_BALLOT, *columns))
+    tell(Accepts(1, boot_id, NO_BALLOT, *columns))
     assert values_in(groups, SECOND) == [b"a"]
     groups.move()
-    tell(ChosenAll(1, life))
+    tell(ChosenAll(1, boot_id))
     groups.next(done=True)
     delete_moved_rows(groups)
     replica.core.meta_rows.save_all()

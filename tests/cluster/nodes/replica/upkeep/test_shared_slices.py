@@ -123,7 +123,7 @@ def test_checking_many_timelines_at_once_leaves_what_visits_would() -> None:
                 items = [(at, b"", b"") for at in choose.sample(range(60), len(kinds))]
                 assert group.put(0, key, rid(turn + 1), items, kinds=kinds, seen=turn)[0] == OK
                 if choose.random() < 0.2:
-                    group.replica(0).acceptor.promise(group.core.timelines.of(key), (turn + 1, group.core.life))
+                    group.replica(0).acceptor.promise(group.core.timelines.of(key), (turn + 1, group.core.boot_id))
             group.core.engine.commit()
             group.run(KEEP_S * (2 if turn < 2 else 0.8))  # the last entry is young when the one before is visited
             if turn != seed:

@@ -172,7 +172,7 @@ class Clients:
         group.run_until(lambda: all(m.replica and m.replica.state == VOTING for m in group.members))
         group.run(3)
         self.collect()
-        self.open.clear()  # what is left went to lives that have ended
+        self.open.clear()  # what is left went to boots that have ended
         for request in self.requests:
             if not request.keys:
                 self.send([request])
