@@ -112,9 +112,9 @@ def start_cluster(
         name: start_node(node_spec(name, cluster_namespace, running_config), zones, places.get(name), machines=machines)
         for name in names
     }
-    if topology.growth is not None and topology.growth.is_under_way:
+    if topology.rebalancing is not None and topology.rebalancing.is_under_way:
         start_bucket_mover(cluster_namespace)
-    if topology.cold_growth is not None and topology.cold_growth.is_under_way:
+    if topology.cold_rebalancing is not None and topology.cold_rebalancing.is_under_way:
         start_block_mover(cluster_namespace)
     if Config.from_json(running_config).cache.follows_load:
         start_autoscaler(cluster_namespace)

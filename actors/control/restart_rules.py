@@ -79,9 +79,13 @@ def why_cluster_needs(state: NodeStatus, topology: Topology, sink_run: str = "")
         return ""
     if topology.restoring is not None:
         return "the cluster is being restored"
-    if topology.growth is not None and topology.growth.is_under_way:
+    if topology.rebalancing is not None and topology.rebalancing.is_under_way:
         return "buckets move between storage groups: let `timetier scale` finish, or roll it back"
-    if topology.cold_growth is not None and topology.cold_growth.is_under_way and not topology.cold_growth.paused:
+    if (
+        topology.cold_rebalancing is not None
+        and topology.cold_rebalancing.is_under_way
+        and not topology.cold_rebalancing.paused
+    ):
         return "blocks move between cold groups: let `timetier scale` finish, or pause it"
     return f"the sink run {sink_run} needs it" if sink_run and state["state"] in SERVING_STATES else ""
 

@@ -20,8 +20,8 @@ from .gateways import gateway_count, older_gateways
 def running_config(router: Any, configured: Config) -> Config:
     """Return the Router's configuration with what `timetier scale` and `timetier tables set` have changed since."""
     topology = current_topology(router)
-    growth = topology.growth
-    storage_groups = topology.storage_groups if growth is None or growth.done else growth.goal
+    rebalancing = topology.rebalancing
+    storage_groups = topology.storage_groups if rebalancing is None or rebalancing.done else rebalancing.goal
     cold = configured.cold.with_prefix(topology.goal_prefix)
     cache_nodes = configured.cache.nodes if configured.cache.follows_load else topology.cache_nodes
     policies = {name: TableConfig.model_validate(one) for name, one in call_actor(router, "set_tables").items()}

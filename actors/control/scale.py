@@ -89,7 +89,7 @@ def scale_storage(
     deadline = time.monotonic() + timeout_s
     router = running_router(namespace)
     config, topology, places = admit(router, "admit_storage_groups", groups)
-    if topology.storage_groups == groups and (topology.growth is None or topology.growth.done):
+    if topology.storage_groups == groups and (topology.rebalancing is None or topology.rebalancing.done):
         remove_surplus(namespace)  # nodes of groups that had been admitted, but never got a bucket
         return rebalancing_status(namespace)
     names = in_tiers(topology.node_names(), "storage", "cache")

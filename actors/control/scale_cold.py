@@ -58,8 +58,10 @@ def scale_cold(
     except NamesInUse:  # by the nodes of a call that has failed, or of a move that has just ended
         _withdraw(router, namespace)
         config, topology, places = admit(router, "admit_cold_groups", groups, prefix)
-    growth = topology.cold_growth
-    if growth is None or ((growth.goal, topology.goal_prefix) == (groups, prefix) and not growth.is_under_way):
+    rebalancing = topology.cold_rebalancing
+    if rebalancing is None or (
+        (rebalancing.goal, topology.goal_prefix) == (groups, prefix) and not rebalancing.is_under_way
+    ):
         remove_surplus(namespace)  # nodes of groups that had been admitted, but never got a block
         return cold_rebalancing_status(namespace)
     names = in_tiers(topology.node_names(), "cold")

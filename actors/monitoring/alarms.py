@@ -172,7 +172,7 @@ def _tasks(reports: _Reports) -> _Alarms:
 def _paused_moves(reports: _Reports) -> _Alarms:
     if reports.topology is None:
         return
-    storage, cold = reports.topology.growth, reports.topology.cold_growth
+    storage, cold = reports.topology.rebalancing, reports.topology.cold_rebalancing
     if storage is not None and storage.is_under_way and storage.paused:
         before = storage.high if storage.back else storage.low
         yield "move", f"the change from {before} to {storage.goal} storage groups is paused"

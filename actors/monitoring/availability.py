@@ -94,18 +94,18 @@ def _url_of(group: int, nodes: Iterable[NodeStatus], topology: Topology | None) 
 
 def _owning_groups(topology: Topology, nodes: Collection[NodeStatus]) -> set[int]:
     """Return the storage groups that own buckets, or take part in a handover without which calls fail."""
-    growth = topology.growth
-    if growth is None:
+    rebalancing = topology.rebalancing
+    if rebalancing is None:
         return set(range(topology.storage_groups))
     routing = Routing(topology)
     owners = set(routing.storage_owners(0, topology.buckets).tolist())
     # Only the replicas know: the Router is not told that a batch is sealed.
-    if growth.sealed or any(node.get("growth", {}).get("is_sealed") for node in nodes):
-        batch = moving_buckets(routing.static_map, growth.low, growth.high)[growth.span]
-        owners.update(routing.static_map.owners(growth.goal)[batch].tolist())
+    if rebalancing.sealed or any(node.get("growth", {}).get("is_sealed") for node in nodes):
+        batch = moving_buckets(routing.static_map, rebalancing.low, rebalancing.high)[rebalancing.span]
+        owners.update(routing.static_map.owners(rebalancing.goal)[batch].tolist())
     late = Counter(group_of(node["node"]) for node in nodes if node.get("growth", {}).get("buckets_missing"))
-    if growth.back and max(late.values(), default=0) >= majority_of(topology.storage_replicas):
-        owners.update(range(growth.high))  # an emptied group has yet to be copied
+    if rebalancing.back and max(late.values(), default=0) >= majority_of(topology.storage_replicas):
+        owners.update(range(rebalancing.high))  # an emptied group has yet to be copied
     return owners
 
 
@@ -194,7 +194,7 @@ def outages_of(router: RouterStatus, nodes: Sequence[NodeStatus], topology: Topo
 def _add_extent(outage: Outage, blocked: Sequence[Group], router: RouterStatus, topology: Topology) -> None:
     """Say whom the outage of some groups of one tier concerns. A hash spreads the owners evenly over the buckets."""
     is_cold = blocked[0].tier == "cold"
-    if is_cold and topology.cold_growth is not None and topology.cold_growth.is_under_way:
+    if is_cold and topology.cold_rebalancing is not None and topology.cold_rebalancing.is_under_way:
         return  # only the links know which blocks have moved
     routing, numbers, buckets = Routing(topology), {group.number for group in blocked}, topology.buckets
     group_of_bucket = routing.cold_group_of if is_cold else routing.storage_group_of

@@ -243,7 +243,7 @@ def rebalancing_status(namespace: str = "timetier") -> BucketMoveStatus:
     """Return the progress of the last change of the number of storage groups; `state` is "none" if there was none."""
     router = running_router(namespace)
     topology = current_topology(router)
-    rebalancing = topology.growth
+    rebalancing = topology.rebalancing
     if rebalancing is None:
         return {"state": "none", "storage_groups": topology.storage_groups}
     progress: BucketMoveStatus | None = None if rebalancing.done else _progress_of(MOVER, namespace)
@@ -257,7 +257,7 @@ def cold_rebalancing_status(namespace: str = "timetier") -> BlockMoveStatus:
     """Return the progress of the last change of the number of cold groups; `state` is "none" if there was none."""
     router = running_router(namespace)
     topology = current_topology(router)
-    rebalancing = topology.cold_growth
+    rebalancing = topology.cold_rebalancing
     if rebalancing is None:
         return _with_stores({"state": "none", "cold_groups": topology.cold_groups}, topology)
     progress: BlockMoveStatus | None = _progress_of(BLOCK_MOVER, namespace) if rebalancing.is_under_way else None
@@ -267,8 +267,8 @@ def cold_rebalancing_status(namespace: str = "timetier") -> BlockMoveStatus:
 
 def _with_stores(move: BlockMoveStatus, topology: Topology) -> BlockMoveStatus:
     """Add where the blocks move to and from, if an object store is involved."""
-    goal, growth = topology.goal_prefix, topology.cold_growth
-    before = goal if growth is None else topology.prefix_of(growth.before_start)
+    goal, rebalancing = topology.goal_prefix, topology.cold_rebalancing
+    before = goal if rebalancing is None else topology.prefix_of(rebalancing.before_start)
     return {**move, "store": name_of(goal), "from_store": name_of(before)} if goal or before else move
 
 

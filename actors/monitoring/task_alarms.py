@@ -30,7 +30,7 @@ def explains_waits(router: RouterStatus, nodes: Sequence[NodeStatus], topology: 
         return True
     if any(node.get("alarms") or node.get("quarantine") or not node.get("takes_writes", True) for node in nodes):
         return True
-    moves = () if topology is None else (topology.growth, topology.cold_growth)
+    moves = () if topology is None else (topology.rebalancing, topology.cold_rebalancing)
     if any(move is not None and move.is_under_way for move in moves):
         return True
     return bool(router.get("restoring") or router.get("copies", {}).get("alarm"))

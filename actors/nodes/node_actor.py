@@ -639,6 +639,11 @@ def _secrets_of(topology: Topology) -> list[bytes]:
 
 def _only_buckets_moved(old: Topology, new: Topology) -> bool:
     """Return whether the only change is the progress of a rebalancing, which is not worth a durable write."""
-    if old.growth is None or new.growth is None or new.growth.done or not new.growth.continues(old.growth):
+    if (
+        old.rebalancing is None
+        or new.rebalancing is None
+        or new.rebalancing.done
+        or not new.rebalancing.continues(old.rebalancing)
+    ):
         return False
-    return msgspec.structs.replace(new, epoch=old.epoch, growth=old.growth) == old
+    return msgspec.structs.replace(new, epoch=old.epoch, rebalancing=old.rebalancing) == old

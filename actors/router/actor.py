@@ -243,7 +243,7 @@ class Router(BaseRouter):
         """Record and publish an encoded `Rebalancing`. Return the first epoch that includes it."""
         parsed = msgspec.msgpack.decode(growth, type=Rebalancing)
         service = await self._startup.confirmed()
-        await service.publish_growth(parsed)
+        await service.publish_rebalancing(parsed)
         return service.state.epoch
 
     async def admit_cold_groups(

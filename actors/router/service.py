@@ -113,7 +113,7 @@ class RouterService:
             "nodes": len(topology.node_names()),
             "registered": len(topology.addresses),
             "folders": state.nodes.folders,
-            "growth": None if topology.growth is None else msgspec.to_builtins(topology.growth),
+            "growth": None if topology.rebalancing is None else msgspec.to_builtins(topology.rebalancing),
             "restoring": None if topology.restoring is None else msgspec.to_builtins(topology.restoring),
             "places": {node: msgspec.to_builtins(place) for node, place in state.nodes.places.items()},
             "outdated_folders": {} if self._copies is None else self._copies.outdated_folders,
@@ -156,16 +156,16 @@ class RouterService:
             await self.polls.notify()
         return state.epoch
 
-    async def publish_growth(self, growth: Rebalancing) -> None:
+    async def publish_rebalancing(self, rebalancing: Rebalancing) -> None:
         """Record and publish a state of the rebalancing. The Router's state must be confirmed."""
         state = self.state
         async with self._publishing:
-            if state.scaling.is_progress(growth):  # calls to the moved buckets wait for this, so skip the majority
-                has_changed = state.scaling.publish_growth(growth)
+            if state.scaling.is_progress(rebalancing):  # calls to the moved buckets wait for this, so skip the majority
+                has_changed = state.scaling.publish_rebalancing(rebalancing)
             else:
-                has_changed = await self.commit(lambda draft: draft.scaling.publish_growth(growth))
+                has_changed = await self.commit(lambda draft: draft.scaling.publish_rebalancing(rebalancing))
         if has_changed:
-            if growth.batch:
+            if rebalancing.batch:
                 self.polls.note_move()
             self._supervise_moves()
             await self.polls.notify()
@@ -204,8 +204,8 @@ class RouterService:
 
     def _supervise_moves(self) -> None:
         """While buckets move, be ready to finish a step if the actor `mover` dies."""
-        growth = self.state.topology().growth
-        moves = growth is not None and growth.is_under_way and not growth.paused
+        rebalancing = self.state.topology().rebalancing
+        moves = rebalancing is not None and rebalancing.is_under_way and not rebalancing.paused
         if moves and self.storage is not None and not self._supervises_moves:
             self._supervises_moves = True
             finish = partial(self._finish_moves, self.storage)
@@ -213,5 +213,5 @@ class RouterService:
 
     async def _finish_moves(self, storage: StorageAccess) -> None:
         """One attempt lasts as long as the move."""
-        await storage.finish_moves(self.publish_growth)
+        await storage.finish_moves(self.publish_rebalancing)
         self._supervises_moves = False

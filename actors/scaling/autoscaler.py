@@ -1,8 +1,8 @@
 """The actor that adds cache nodes when the load rises, and removes them afterwards.
 
 It exists only if `cache.nodes` in the configuration has bounds. Every second it asks the cache nodes how busy they are;
-`cluster/operations/scaling/cache_load.py` decides, and `lifecycle/node_lifecycle.py` starts and stops nodes. No request depends
-on this actor. While it is down, the number of cache nodes stays as it is.
+`cluster/operations/scaling/cache_load.py` decides, and `lifecycle/node_lifecycle.py` starts and stops nodes. No request
+depends on this actor. While it is down, the number of cache nodes stays as it is.
 
 Ray restarts it when it dies. A change that was under way is not continued: nodes that are not in the published
 topology are stopped, and the load decides again.
@@ -125,7 +125,7 @@ class Autoscaler:
         bounds = self._bounds
         topology = current_topology(router, _TOPOLOGY_S)
         nodes = self._nodes = topology.cache_nodes
-        if topology.growth is not None and not topology.growth.done:
+        if topology.rebalancing is not None and not topology.rebalancing.done:
             self._monitor.forget()
             self._reason = "waits until the number of storage groups no longer changes"
             return

@@ -56,7 +56,7 @@ class BlockMover:
         become_session_leader()
         os.nice(_NICENESS)
         self._namespace = namespace
-        self._growth: ColdRebalancing | None = None
+        self._rebalancing: ColdRebalancing | None = None
         self._report = MoveReport()
         self._moved_bytes = 0  # by earlier runs of this process
         self._reason = "starting"
@@ -69,11 +69,11 @@ class BlockMover:
 
     async def status(self) -> BlockMoveStatus:
         """Return the progress, ready for JSON."""
-        if self._growth is None:
+        if self._rebalancing is None:
             return {"state": "starting", "reason": self._reason}
         report = self._report
         return {
-            **describe_cold(self._growth),
+            **describe_cold(self._rebalancing),
             "buckets_left": None if report.buckets_left < 0 else report.buckets_left,
             "moved_bytes": self._moved_bytes + report.moved_bytes,
             "old_files": report.old_files,
@@ -127,10 +127,10 @@ class BlockMover:
     async def _move(self, store: ClusterStore) -> bool:
         """Do one run. Return whether there may be more to do. Raises TimeTierError."""
         topology = await store.router_topology()
-        self._growth = growth = topology.cold_growth
-        if growth is None or not growth.is_under_way:
+        self._rebalancing = rebalancing = topology.cold_rebalancing
+        if rebalancing is None or not rebalancing.is_under_way:
             return False
-        if growth.paused:
+        if rebalancing.paused:
             self._reason = "paused"
             return True
         if store.view.routing.topology.epoch < topology.epoch:
@@ -156,7 +156,7 @@ class BlockMover:
         self._reason = self._reason or report.waits_for
         if not self._reason and report.old_files:
             self._reason = f"{report.old_files} old files are kept for readers that began before they were replaced"
-        return not (report.is_done and await store.router_call("finish_cold", growth.version))
+        return not (report.is_done and await store.router_call("finish_cold", rebalancing.version))
 
     def _set_progress(self, report: MoveReport) -> None:
         self._report = report

@@ -65,7 +65,7 @@ class BucketMover:
         self._store: ClusterStore | None = None
         self._connecting = asyncio.Lock()
         self._mover: Mover | None = None
-        self._growth: Rebalancing | None = None
+        self._rebalancing: Rebalancing | None = None
         self._reason = "starting"
         self._began: tuple[float, int] | None = None  # when the first batch was seen, and how much had moved then
         self._has_order = asyncio.Event()
@@ -100,9 +100,9 @@ class BucketMover:
             to = to_groups(Routing(await store.router_topology()), groups, mb_per_s)
         else:
             to = partial(with_rate, mb_per_s=mb_per_s) if what == "rate" else _ORDERS[what]
-        growth = await drive(change(store.view, to), store.transport)
+        rebalancing = await drive(change(store.view, to), store.transport)
         self._began = None  # measure the rate anew: the direction may have changed, and pauses don't count
-        await self._publish(growth)
+        await self._publish(rebalancing)
         return self._state()
 
     async def status(self) -> BucketMoveStatus:
@@ -158,13 +158,14 @@ class BucketMover:
             return not self._has_order.is_set() and self._exit.end(asyncio.get_running_loop().time())
         return False
 
-    async def _publish(self, growth: Rebalancing) -> None:
+    async def _publish(self, rebalancing: Rebalancing) -> None:
         store = await self._connected()
-        if self._growth is None or growth.version > self._growth.version:  # an order may have published a later state
-            self._growth = growth
-        if self._began is None and growth.batch:
-            self._began = time.monotonic(), growth.moved
-        await store.router_call("publish_growth", msgspec.msgpack.encode(growth), timeout_s=CALL_S)
+        # an order may have published a later state
+        if self._rebalancing is None or rebalancing.version > self._rebalancing.version:
+            self._rebalancing = rebalancing
+        if self._began is None and rebalancing.batch:
+            self._began = time.monotonic(), rebalancing.moved
+        await store.router_call("publish_growth", msgspec.msgpack.encode(rebalancing), timeout_s=CALL_S)
         self.tasks.note_success(_TASK)
         self._log_progress()
 
@@ -176,29 +177,31 @@ class BucketMover:
             logger.info("%s buckets have moved, for %s", moved, count(state["storage_groups"], "storage group"))
 
     def _state(self) -> BucketMoveStatus:
-        growth, store = self._growth, self._store
-        if growth is None or store is None:
+        rebalancing, store = self._rebalancing, self._store
+        if rebalancing is None or store is None:
             return {"state": "starting", "reason": self._reason}
         reason = self._reason or ("" if self._mover is None else self._mover.reason)
-        buckets_per_s, left_s = self._rate(growth)
+        buckets_per_s, left_s = self._rate(rebalancing)
         return {
-            **describe(growth, len(moving_buckets(store.view.routing.static_map, growth.low, growth.high))),
+            **describe(
+                rebalancing, len(moving_buckets(store.view.routing.static_map, rebalancing.low, rebalancing.high))
+            ),
             "reason": reason,
             "moved_bytes": 0 if self._mover is None else self._mover.copied_bytes,
             "buckets_per_s": buckets_per_s,
             "left_s": left_s,
         }
 
-    def _rate(self, growth: Rebalancing) -> tuple[float | None, float | None]:
+    def _rate(self, rebalancing: Rebalancing) -> tuple[float | None, float | None]:
         """Return buckets a second, and the seconds left at that rate; None while they are unknown."""
-        if self._began is None or growth.moved == self._began[1]:
+        if self._began is None or rebalancing.moved == self._began[1]:
             return None, None
         since, moved = self._began
-        rate = abs(growth.moved - moved) / max(time.monotonic() - since, 0.001)
+        rate = abs(rebalancing.moved - moved) / max(time.monotonic() - since, 0.001)
         assert self._store is not None, "a state was published"
-        moving = len(moving_buckets(self._store.view.routing.static_map, growth.low, growth.high))
-        is_known = abs(growth.moved - moved) >= FORECAST_SHARE * moving
-        left_s = round(growth.left_of(moving) / rate, 1) if is_known else None
+        moving = len(moving_buckets(self._store.view.routing.static_map, rebalancing.low, rebalancing.high))
+        is_known = abs(rebalancing.moved - moved) >= FORECAST_SHARE * moving
+        left_s = round(rebalancing.left_of(moving) / rate, 1) if is_known else None
         return round(rate, 1), left_s
 
 

@@ -261,9 +261,9 @@ class Dashboard:
             )
             topology = self._store.view.routing.topology
             has_router = found["router"]["state"] in WORKS  # else asking it would lose the whole status
-            if has_router and topology.growth is not None:
+            if has_router and topology.rebalancing is not None:
                 self._rebalancing = await asyncio.to_thread(rebalancing_status, self._namespace)
-            if has_router and topology.cold_growth is not None:
+            if has_router and topology.cold_rebalancing is not None:
                 self._cold_rebalancing = await asyncio.to_thread(cold_rebalancing_status, self._namespace)
             samples = await asyncio.to_thread(self._take_samples, found["nodes"])
             direct_reads, writes = calls_of_applications(

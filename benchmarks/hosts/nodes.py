@@ -52,7 +52,7 @@ class Cluster:
             name: Address(name, str(_host_of(name)), str(folder / f"{name}.s"), ADDRESSES[_host_of(name)], port)
             for port, name in enumerate(names, first_port)
         }
-        self._topology = msgspec.structs.replace(shape, addresses=addresses, growth=Rebalancing(0, 1, 2))
+        self._topology = msgspec.structs.replace(shape, addresses=addresses, rebalancing=Rebalancing(0, 1, 2))
         self._nodes: dict[str, tuple[BaseProcess, Connection]] = {}
 
     async def __aenter__(self) -> Cluster:
@@ -98,9 +98,11 @@ class Cluster:
         self._start(name, is_wiped=True)
         self.state(name)
 
-    async def publish(self, growth: Rebalancing) -> None:
+    async def publish(self, rebalancing: Rebalancing) -> None:
         """Tell client and nodes where buckets are, as the Router does."""
-        self._topology = msgspec.structs.replace(self._topology, growth=growth, epoch=self._topology.epoch + 1)
+        self._topology = msgspec.structs.replace(
+            self._topology, rebalancing=rebalancing, epoch=self._topology.epoch + 1
+        )
         self.store.view.update(self._topology)
         for name in self._nodes:
             self.state(name, self._topology)

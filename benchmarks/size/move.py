@@ -53,14 +53,14 @@ async def _measure(folder: Path, data: History, stack: contextlib.AsyncExitStack
         Config.model_validate({"buckets": 128, "default_table": {}, "storage": {"groups": groups}}) for groups in (1, 2)
     )
     fill(folder, topology_in(folder, one), one, TABLE, data, replicas=one.storage.replicas)
-    topology = structs.replace(topology_in(folder, config), growth=Rebalancing(0, 1, 2))
+    topology = structs.replace(topology_in(folder, config), rebalancing=Rebalancing(0, 1, 2))
     names = [name for name in topology.node_names() if name.startswith("storage")]
     services = [await start_service(name, folder, config, topology, stack) for name in names]
     store = await stack.enter_async_context(open_store(folder, config))
     view, mover = store.view, Mover(store.view)
 
-    def publish(growth: Rebalancing | None) -> None:
-        later = structs.replace(topology, epoch=view.routing.topology.epoch + 1, growth=growth)
+    def publish(rebalancing: Rebalancing | None) -> None:
+        later = structs.replace(topology, epoch=view.routing.topology.epoch + 1, rebalancing=rebalancing)
         for receiver in (view, *services):
             receiver.update(later)
 
@@ -71,18 +71,18 @@ async def _measure(folder: Path, data: History, stack: contextlib.AsyncExitStack
             for replica in replicas
         )
 
-    publish(topology.growth)
+    publish(topology.rebalancing)
     await drive(change(view, to_groups(view.routing, 2)), store.transport)
-    began, growth = time.process_time(), await drive(mover.read(), store.transport)
-    while growth is not None and not growth.done:
-        await drive(mover.announce(growth), store.transport)
-        if not growth.sealed:
-            publish(growth)
-        growth = await drive(mover.advance(growth), store.transport)
-    assert growth is not None, "nobody pauses the move"
+    began, rebalancing = time.process_time(), await drive(mover.read(), store.transport)
+    while rebalancing is not None and not rebalancing.done:
+        await drive(mover.announce(rebalancing), store.transport)
+        if not rebalancing.sealed:
+            publish(rebalancing)
+        rebalancing = await drive(mover.advance(rebalancing), store.transport)
+    assert rebalancing is not None, "nobody pauses the move"
     moved = time.process_time()
-    await drive(mover.announce(growth), store.transport)
-    publish(growth)
+    await drive(mover.announce(rebalancing), store.transport)
+    publish(rebalancing)
     for service in services:  # else the visits of log entries would come in ten minutes
         object.__setattr__(service._settings, "log_keep_s", 0.5)
     await until(is_tidy)

@@ -119,14 +119,14 @@ class Failing(Cluster):
         view = self.store.view
         mover = Mover(view, MoveSettings(first_batch=2, most_buckets=2))
         await drive(change(view, to_groups(view.routing, 2)), self.client)
-        growth = await drive(mover.read(), self.client)
-        while growth is not None:
-            await drive(mover.announce(growth), self.client)
-            if not growth.sealed:  # as the mover publishes them
-                self.change_topology(growth=growth)
-            if {"copying": growth.batch, "sealed": growth.sealed, "moved": growth.moved}[until]:
+        rebalancing = await drive(mover.read(), self.client)
+        while rebalancing is not None:
+            await drive(mover.announce(rebalancing), self.client)
+            if not rebalancing.sealed:  # as the mover publishes them
+                self.change_topology(rebalancing=rebalancing)
+            if {"copying": rebalancing.batch, "sealed": rebalancing.sealed, "moved": rebalancing.moved}[until]:
                 return
-            growth = await drive(mover.advance(growth), self.client)
+            rebalancing = await drive(mover.advance(rebalancing), self.client)
 
     async def fail(self, how: str, names: list[str]) -> None:
         if how in ("killed", "starting"):
@@ -346,7 +346,7 @@ def test_a_new_storage_group_is_needed_once_buckets_move_there(
     async def body() -> None:
         async with Failing(loop, tmp_path, SHAPE) as cluster:
             await cluster.fill()
-            cluster.change_topology(storage_groups=2, growth=Rebalancing(0, 1, 2))
+            cluster.change_topology(storage_groups=2, rebalancing=Rebalancing(0, 1, 2))
             if stage != "added":
                 await cluster.start()
                 await cluster.move(stage)
@@ -361,7 +361,7 @@ def test_a_new_cold_group_is_not_needed(loop: BlockingLoop, tmp_path: Path, how:
     async def body() -> None:
         async with Failing(loop, tmp_path, SHAPE) as cluster:
             await cluster.fill()
-            cluster.change_topology(cold_groups=2, cold_growth=ColdRebalancing(0, 1, 1, 1))
+            cluster.change_topology(cold_groups=2, cold_rebalancing=ColdRebalancing(0, 1, 1, 1))
             await cluster.fail(how, nodes("cold-1"))
             await check(cluster, outcome)
 

@@ -119,7 +119,7 @@ class BadBlockFaults:
 
     def _moves(self, name: str) -> bool:
         found = self._world.replica(name)
-        return found is not None and (growth := found[0].handover.growth) is not None and not growth.done
+        return found is not None and (rebalancing := found[0].handover.rebalancing) is not None and not rebalancing.done
 
     def _storage(self) -> list[str]:
         return [name for name, node in self._world.nodes.items() if node.tier == "storage"]

@@ -82,8 +82,12 @@ class Faults:
 
         def watch(source: str, target: str, message: Message) -> None:
             sends(source, target, message)
-            growth = message.growth if isinstance(message, ApplyRebalancing) else None
-            if growth is not None and growth.sealed and growth.moved + 1 == world.plan.shape.down_at_seal:
+            rebalancing = message.rebalancing if isinstance(message, ApplyRebalancing) else None
+            if (
+                rebalancing is not None
+                and rebalancing.sealed
+                and rebalancing.moved + 1 == world.plan.shape.down_at_seal
+            ):
                 world.network.on_message, self.began_s = sends, world.loop.now
                 self._schedule(fault for fault in world.plan.faults if fault.node)
 

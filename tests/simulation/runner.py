@@ -291,7 +291,7 @@ class _Run:
             workload = self.workload
             workload.jobs.move_buckets("last mover", resumed)
             if not world.loop.run(lambda: self._given_up() or workload.done, SETTLE_S):
-                self.report("everything completes", f"the last buckets do not move: {world.topology.growth}")
+                self.report("everything completes", f"the last buckets do not move: {world.topology.rebalancing}")
                 return
         if self.plan.shape.has_bad_blocks and not self._await_healing():  # of the buckets that were moving
             return
@@ -414,8 +414,8 @@ class _Run:
                 """A ticket is of one boot, and that may end: a purge reads rows that may be damaged."""
                 return [name for name, boot in boots.items() if (now := world.replica(name)) and now[0] is boot]
 
-            growth = world.topology.growth
-            if growth is not None and growth.version and not growth.done:
+            rebalancing = world.topology.rebalancing
+            if rebalancing is not None and rebalancing.version and not rebalancing.done:
                 return
             if not world.loop.run(lambda: all(boots[name].has_purged(tickets[name]) for name in asked()), SETTLE_S):
                 self.report("everything completes", "a purge does not end")
@@ -457,15 +457,15 @@ class _Run:
         world, workload = self.world, self.workload
         world.change_cold(lambda last: paused(last, False))
         for number in range(LAST_SINKS):
-            growth = world.topology.cold_growth
-            if growth is None or not growth.is_under_way:
+            rebalancing = world.topology.cold_rebalancing
+            if rebalancing is None or not rebalancing.is_under_way:
                 return True
             world.checks.sinks.grace_s = 0.0
             workload.jobs.move_blocks(f"last-block-mover-{number}")
             if not world.loop.run(lambda: self._given_up() or workload.done, SETTLE_S) or self._given_up():
                 break
             world.loop.run(self._given_up, NEWS_S)
-        self.report("everything completes", f"the last blocks do not move: {world.topology.cold_growth}")
+        self.report("everything completes", f"the last blocks do not move: {world.topology.cold_rebalancing}")
         return False
 
     def _read_dataset(self) -> None:

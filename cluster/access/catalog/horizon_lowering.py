@@ -289,8 +289,8 @@ def _versions_of(records: Mapping[bytes, _Records]) -> dict[bytes, int]:
 
 def _await_versions(view: View, table: bytes, versions: Mapping[bytes, int]) -> Script[None]:
     """Wait until all replicas have applied these versions of system timelines. Raises Unavailable."""
-    growth = view.routing.topology.growth
-    if growth is not None and growth.is_under_way:
+    rebalancing = view.routing.topology.rebalancing
+    if rebalancing is not None and rebalancing.is_under_way:
         raise Unavailable("a horizon can't be lowered while the number of storage groups changes: try again later")
     by_node: dict[str, list[bytes]] = {}
     for system, group in zip(versions, view.routing.storage_groups(list(versions)), strict=True):

@@ -33,9 +33,9 @@ def tables_of_owner(view: View, owner: bytes) -> Script[dict[str, int]]:
     It is 0 if there are only parts of a large value whose upload has not ended. Raises Unavailable.
     """
     versions, newest = {}, item_key(MAX_TIMESTAMP)  # so that no cold block is read
-    rebalancing = view.routing.topology.growth
+    rebalancing = view.routing.topology.rebalancing
     tables = yield from tables_ever_written(view)
-    if rebalancing != view.routing.topology.growth or (rebalancing is not None and rebalancing.is_under_way):
+    if rebalancing != view.routing.topology.rebalancing or (rebalancing is not None and rebalancing.is_under_way):
         tables |= yield from _tables_of_moving_buckets(view)
     for table in sorted(tables):
         timeline = timeline_key(table.encode(), owner, view.routing.topology.buckets)

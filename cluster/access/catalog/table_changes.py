@@ -190,14 +190,17 @@ def read_changes(
         failures += 1
         while True:
             topology = view.routing.topology
-            growth = topology.growth
-            ended = 0 if growth is None else None if growth.is_under_way else growth.version
+            rebalancing = topology.rebalancing
+            ended = 0 if rebalancing is None else None if rebalancing.is_under_way else rebalancing.version
             if cursor.cluster != topology.cluster_id or ended not in (None, cursor.placed):
                 cursor, restart = _Cursor(table, topology.cluster_id, ended or 0, {}), True
                 cursor.erasures = erasures_in.get(topology.cluster_id, 0)
-            placed = ended if growth is None or growth.done else None  # with new groups, a move may begin at any time
+            # with new groups, a move may begin at any time
+            placed = ended if rebalancing is None or rebalancing.done else None
             is_first = not cursor.places
-            is_behind_move = growth is not None and growth.is_under_way and not _scan_moved(view, cursor, growth)
+            is_behind_move = (
+                rebalancing is not None and rebalancing.is_under_way and not _scan_moved(view, cursor, rebalancing)
+            )
             found = yield from _round(view, cursor, partitions, placed, failures, pages * PAGE_TIMELINES)
             if found is None:
                 cursor.cluster = ""  # the next attempt restarts
@@ -216,13 +219,15 @@ def read_changes(
     return (yield from despite_moves(view, attempt))
 
 
-def _scan_moved(view: View, cursor: _Cursor, growth: Rebalancing) -> bool:
+def _scan_moved(view: View, cursor: _Cursor, rebalancing: Rebalancing) -> bool:
     """Add the buckets that have moved to the scans of a cursor. False if that has to wait for the present scans."""
-    (version, moved), began = cursor.move, growth.turns[0][0]
-    if version >= growth.version:
+    (version, moved), began = cursor.move, rebalancing.turns[0][0]
+    if version >= rebalancing.version:
         return True
-    known = msgspec.structs.replace(growth, version=version, moved=moved) if version >= began else None
-    buckets = moving_buckets(view.routing.static_map, growth.low, growth.high)[growth.moved_since(known)].tolist()
+    known = msgspec.structs.replace(rebalancing, version=version, moved=moved) if version >= began else None
+    buckets = moving_buckets(view.routing.static_map, rebalancing.low, rebalancing.high)[
+        rebalancing.moved_since(known)
+    ].tolist()
     if known is None and cursor.placed != began - 1:  # it has also missed the end of an earlier move
         buckets = [0, view.routing.topology.buckets - 1]
     if buckets:
@@ -232,7 +237,7 @@ def _scan_moved(view: View, cursor: _Cursor, growth: Rebalancing) -> bool:
                 return False  # a scan that is set back by every batch would never end
         scan = bucket_prefix(buckets[0]), buckets[-1] + 1
         cursor.places = {node: place.merged(_Place(place.position, *scan)) for node, place in cursor.places.items()}
-    cursor.move = growth.version, growth.moved
+    cursor.move = rebalancing.version, rebalancing.moved
     return True
 
 
@@ -260,7 +265,7 @@ def _round(
 ) -> Script[_Round | None]:
     """Ask each replica once. Return None for a restart. `placed`: None while buckets move. Raises Unavailable."""
     topology = view.routing.topology
-    majority, growth = majority_of(topology.storage_replicas), topology.growth
+    majority, rebalancing = majority_of(topology.storage_replicas), topology.rebalancing
     groups = [view.routing.storage_nodes(group) for group in range(groups_in_use(view))]
     found = _Round({node: cursor.places.get(node, _Place()) for nodes in groups for node in nodes})
     down = set(view.read_outages.down)
@@ -296,8 +301,10 @@ def _round(
                 raise Unavailable("a replica whose journal is needed does not respond")
             return None
         _take_answers(found, answers, majority)
-        if growth is not None:
-            found.is_moving |= growth.sealed or any(answer.placed > growth.version for answer in answers.values())
+        if rebalancing is not None:
+            found.is_moving |= rebalancing.sealed or any(
+                answer.placed > rebalancing.version for answer in answers.values()
+            )
     return found
 
 

@@ -179,8 +179,8 @@ class _Drop:
             self.horizon = max([self.horizon, *(one.horizon for one in found)])
             buckets.take(versions)
             buckets.unconfirmed |= yield from self._waits.wait(versions)
-            growth = view.routing.topology.growth
-            if growth is not None and not growth.done:  # another group may have a copy from before
+            rebalancing = view.routing.topology.rebalancing
+            if rebalancing is not None and not rebalancing.done:  # another group may have a copy from before
                 buckets.unconfirmed.update(span)
             if cursor and progress is not None:
                 progress(bucket_of(cursor), view.routing.topology.buckets)

@@ -216,16 +216,16 @@ def read_overlays(
 
     Raises Unavailable.
     """
-    began = view.routing.topology.growth
+    began = view.routing.topology.rebalancing
     failures = 0
 
     def read(group: int, systems: list[bytes]) -> Script[dict[bytes, HiddenRows]]:
         nonlocal failures
         nodes = view.routing.storage_nodes(group)
         facts = yield from outcome_of(read_group_overlays(view, table, group, list(map(bucket_of, systems)), settings))
-        growth = view.routing.topology.growth
+        rebalancing = view.routing.topology.rebalancing
         served: Collection[bytes] = set(systems)
-        if isinstance(facts, Unavailable) or growth != began or not (growth is None or growth.done):
+        if isinstance(facts, Unavailable) or rebalancing != began or not (rebalancing is None or rebalancing.done):
             # A replica may have begun to delete a bucket that it no longer serves while it was asked.
             served = yield from served_versions(view, nodes, systems, settings.call_timeout_s)
         if not isinstance(facts, Unavailable):

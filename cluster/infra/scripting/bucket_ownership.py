@@ -52,10 +52,10 @@ def query_rebalancing(view: View, node: str) -> Script[Rebalancing | None]:
     boots, arrived = yield [Call(node, query, view.attempt_timeout_s()) for query in (AskBootIds(), AskArrived())]
     if not isinstance(boots, BootIds) or not isinstance(arrived, Arrived):
         raise Unavailable(f"{node}: {reason_of(boots if not isinstance(boots, BootIds) else arrived)}")
-    version = 0 if boots.growth is None else boots.growth.version
+    version = 0 if boots.rebalancing is None else boots.rebalancing.version
     if not boots.votes or arrived.missing or arrived.version != version:
         raise Unavailable(f"{node} is still copying buckets that have moved to it")
-    return boots.growth
+    return boots.rebalancing
 
 
 def served_between(routing: Routing, group: int, first: Rebalancing | None, last: Rebalancing | None) -> ServedBuckets:
@@ -70,10 +70,10 @@ def served_between(routing: Routing, group: int, first: Rebalancing | None, last
 def _served_at(routing: Routing, group: int, rebalancing: Rebalancing | None) -> ServedBuckets:
     topology, static_map = routing.topology, routing.static_map
     if rebalancing is None:
-        if topology.growth is None:
+        if topology.rebalancing is None:
             return np.asarray(static_map.owners(topology.storage_groups) == group)
-        moved = topology.growth.turns[0][1]
-        rebalancing = msgspec.structs.replace(topology.growth, moved=moved, batch=0, sealed=False)
+        moved = topology.rebalancing.turns[0][1]
+        rebalancing = msgspec.structs.replace(topology.rebalancing, moved=moved, batch=0, sealed=False)
     served = np.asarray(owners_during(static_map, rebalancing) == group)
     if rebalancing.sealed:
         served[moving_buckets(static_map, rebalancing.low, rebalancing.high)[rebalancing.span]] = False
@@ -83,8 +83,12 @@ def _served_at(routing: Routing, group: int, rebalancing: Rebalancing | None) ->
 def groups_in_use(view: View) -> int:
     """Return how many storage groups may have buckets. A topology names new groups before their nodes have started."""
     topology = view.routing.topology
-    growth = topology.growth
-    return topology.storage_groups if growth is None or growth.done or growth.is_under_way else growth.low
+    rebalancing = topology.rebalancing
+    return (
+        topology.storage_groups
+        if rebalancing is None or rebalancing.done or rebalancing.is_under_way
+        else rebalancing.low
+    )
 
 
 def seems_down(view: View, group: int) -> bool:
@@ -104,7 +108,7 @@ def groups_to_list(view: View) -> list[int]:
 
     While buckets move, each group comes twice, since no group lists a bucket that is being handed over.
     """
-    rebalancing = view.routing.topology.growth
+    rebalancing = view.routing.topology.rebalancing
     groups = list(range(view.routing.topology.storage_groups))
     return groups if rebalancing is None or rebalancing.done else 2 * groups
 

@@ -101,10 +101,10 @@ class AskSurvivor(Message):
 
 
 class Survivor(Message):
-    """Response to `AskSurvivor`. `growth`: as in `BootIds`. `missing`: its buckets that it has yet to copy."""
+    """Response to `AskSurvivor`. `rebalancing`: as in `BootIds`. `missing`: its buckets that it has yet to copy."""
 
     votes: bool
-    growth: Rebalancing | None
+    rebalancing: Rebalancing | None
     missing: list[int]
     clock: ClockReading
     is_damaged: bool = False

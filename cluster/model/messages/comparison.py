@@ -64,13 +64,13 @@ class BootIds(Message, tag="Lives"):
     """Response to `AskBootIds`. `boot_id`: of the responding replica.
 
     `votes`: whether it takes part in quorums, and all that it has recorded is durable. `noted`: durably recorded boots
-    of the other replicas. `growth`: the last state of a rebalancing that it has applied.
+    of the other replicas. `rebalancing`: the last state of a rebalancing that it has applied.
     """
 
     boot_id: BootId
     votes: bool
     noted: list[BootId]
-    growth: Rebalancing | None = None
+    rebalancing: Rebalancing | None = None
 
 
 class AskAccepted(Message):

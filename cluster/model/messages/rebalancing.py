@@ -13,7 +13,7 @@ from .peers import Entries, Fetch, State, Value
 class ApplyRebalancing(Message):
     """Request to apply a decided state of a rebalancing. Response: `Pong` once the node has applied it, durably."""
 
-    growth: Rebalancing
+    rebalancing: Rebalancing
 
 
 class AskMoving(Message):

@@ -6,8 +6,6 @@ The static map gives the owner of each bucket for every number of groups. Betwee
 Buckets move in a fixed order, so two numbers describe where all of them are: how many have arrived, and how many are
 being handed over. Each step updates these numbers with one conditional write (`scaling/placement_log.py`), so two
 movers can't disagree. The state with the greater `version` wins.
-
-Fields that hold a `Rebalancing` are named `growth`, as they are in stored files and in JSON.
 """
 
 from __future__ import annotations

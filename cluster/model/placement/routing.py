@@ -68,7 +68,7 @@ class Routing:
         static_map = _map_of(topology)
         self.topology = topology
         self.static_map = static_map
-        rebalancing = topology.growth
+        rebalancing = topology.rebalancing
         self._storage_owners = (
             static_map.owners(topology.storage_groups)
             if rebalancing is None
@@ -144,16 +144,16 @@ class Routing:
         return self._handovers
 
     def _find_handovers(self) -> dict[int, tuple[int, ...]]:
-        if (growth := self.topology.growth) is None or not growth.is_under_way:
+        if (rebalancing := self.topology.rebalancing) is None or not rebalancing.is_under_way:
             return {}
-        moving, span = moving_buckets(self.static_map, growth.low, growth.high), growth.span
-        low, high = self.static_map.owners(growth.low), self.static_map.owners(growth.high)
-        reach = max(growth.batch, largest_batch(len(moving)))
-        first = max(0, growth.moved - reach)
-        near = moving[first : growth.moved + reach]  # on both sides, since the move may have turned
+        moving, span = moving_buckets(self.static_map, rebalancing.low, rebalancing.high), rebalancing.span
+        low, high = self.static_map.owners(rebalancing.low), self.static_map.owners(rebalancing.high)
+        reach = max(rebalancing.batch, largest_batch(len(moving)))
+        first = max(0, rebalancing.moved - reach)
+        near = moving[first : rebalancing.moved + reach]  # on both sides, since the move may have turned
         found: dict[int, tuple[int, ...]] = {}
         for at, (bucket, *pair) in enumerate(np.stack([near, low[near], high[near]], axis=1).tolist(), first):
-            owner, other = reversed(pair) if at < growth.moved else pair
+            owner, other = reversed(pair) if at < rebalancing.moved else pair
             found[bucket] = (owner, other, 0) if span.start <= at < span.stop else (owner, other)
         return found
 

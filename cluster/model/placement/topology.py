@@ -94,9 +94,8 @@ class Topology(msgspec.Struct, frozen=True):
     - `seed`: see `digest_seed`.
     - `config`: the configuration that nodes apply when they start. See `Config.for_nodes`.
     - `restoring`: set during a restore, when reads and writes are rejected.
-    - `growth`: the latest state of a rebalancing. During a rebalancing, `storage_groups` includes the groups being
-      added or removed. The same holds for `cold_growth` and `cold_groups`. Both names are those of the stored format,
-      and stand for shrinking too.
+    - `rebalancing`: the latest state of a rebalancing. During a rebalancing, `storage_groups` includes the groups being
+      added or removed. The same holds for `cold_rebalancing` and `cold_groups`. JSON has `growth` for it.
     - `cold_placements`: the numbers of the cold groups and where they store files. () means on disks, numbered from 0.
     - `map_checksum`, `static_map`: the static map that the cluster was created with. `static_map` is b"" for the map
       that ships with the package, which is too large to send around.
@@ -123,8 +122,8 @@ class Topology(msgspec.Struct, frozen=True):
     static_map: bytes = b""
     format: int = FIRST_FORMAT
     restoring: Restoring | None = None
-    growth: Rebalancing | None = None
-    cold_growth: ColdRebalancing | None = None
+    rebalancing: Rebalancing | None = msgspec.field(default=None, name="growth")
+    cold_rebalancing: ColdRebalancing | None = msgspec.field(default=None, name="cold_growth")
     other_secret: str = ""
     seed: int | None = None
     config: str = ""
@@ -147,7 +146,7 @@ class Topology(msgspec.Struct, frozen=True):
     @property
     def first_cold_groups(self) -> int:
         """The initial number of cold groups, which locates the blocks of links that name no group."""
-        return self.cold_groups if self.cold_growth is None else self.cold_growth.first
+        return self.cold_groups if self.cold_rebalancing is None else self.cold_rebalancing.first
 
     @property
     def placements(self) -> tuple[ColdPlacement, ...]:
@@ -162,13 +161,17 @@ class Topology(msgspec.Struct, frozen=True):
     @property
     def used_cold_groups(self) -> list[int]:
         """The cold groups that may have files, in increasing order. Groups that are still starting are left out."""
-        growth = self.cold_growth
-        return self.all_cold_groups if growth is None else sorted({*growth.before_groups, *growth.goal_groups})
+        rebalancing = self.cold_rebalancing
+        return (
+            self.all_cold_groups
+            if rebalancing is None
+            else sorted({*rebalancing.before_groups, *rebalancing.goal_groups})
+        )
 
     @property
     def goal_cold_groups(self) -> range:
         """The cold groups that receive new blocks, and to which existing blocks move."""
-        return range(self.cold_groups) if self.cold_growth is None else self.cold_growth.goal_groups
+        return range(self.cold_groups) if self.cold_rebalancing is None else self.cold_rebalancing.goal_groups
 
     @property
     def goal_prefix(self) -> ObjectPrefix | None:
@@ -177,7 +180,7 @@ class Topology(msgspec.Struct, frozen=True):
 
     def is_leaving(self, group: int) -> bool:
         """Return whether a cold group refuses new files: it is being removed, or no move to it has begun yet."""
-        return self.cold_growth is not None and group not in self.cold_growth.goal_groups
+        return self.cold_rebalancing is not None and group not in self.cold_rebalancing.goal_groups
 
     def prefix_of(self, group: int) -> ObjectPrefix | None:
         """Return a cold group's prefix in an object store, or None if the group uses disks or does not exist."""
@@ -188,11 +191,11 @@ class Topology(msgspec.Struct, frozen=True):
 
     @property
     def cold_change(self) -> str:
-        """What `cold_growth` changes, for a message: "from 1 to 2 cold groups", "from disks to s3://bucket/prefix"."""
-        growth = self._cold_state
-        if growth.before_start == growth.goal_start:
-            return f"from {growth.before} to {growth.goal} cold groups"
-        return f"from {name_of(self.prefix_of(growth.before_start))} to {name_of(self.goal_prefix)}"
+        """What `cold_rebalancing` changes, for a message: "from 1 to 2 cold groups", "from disks to s3://bucket/prefix"."""
+        rebalancing = self._cold_state
+        if rebalancing.before_start == rebalancing.goal_start:
+            return f"from {rebalancing.before} to {rebalancing.goal} cold groups"
+        return f"from {name_of(self.prefix_of(rebalancing.before_start))} to {name_of(self.goal_prefix)}"
 
     @property
     def cold_shape(self) -> tuple[int, int, str]:
@@ -231,8 +234,8 @@ class Topology(msgspec.Struct, frozen=True):
 
         Groups that were admitted earlier but never became the target of a move are dropped. Raises InvalidRequest.
         """
-        growth = self._cold_state
-        used = self._used_placements(growth)
+        rebalancing = self._cold_state
+        used = self._used_placements(rebalancing)
         start = next((start for start, placement in used.items() if placement.prefix == prefix), None)
         if start is None:
             for other in used.values():
@@ -242,45 +245,47 @@ class Topology(msgspec.Struct, frozen=True):
                         "or change cold.endpoint and cold.region with `timetier restart --config`"
                     )
             start = lowest_free(self.used_cold_groups, groups)
-        if growth.is_under_way:
+        if rebalancing.is_under_way:
             # Raises InvalidRequest unless this continues or reverses the current move.
-            resized(growth, growth.goal, groups, 0.0, start)
+            resized(rebalancing, rebalancing.goal, groups, 0.0, start)
         used[start] = ColdPlacement(start, max(groups, used[start].groups if start in used else 0), prefix)
-        return self._placed(growth, used)
+        return self._placed(rebalancing, used)
 
     def moving_cold(self, groups: int, prefix: ObjectPrefix | None, mb_per_s: float = 0.0) -> ColdRebalancing:
         """Return the state in which all blocks move to groups that were admitted. Raises InvalidRequest."""
         for placement in self.placements:
             if placement.prefix == prefix:
-                return resized(self.cold_growth, self.cold_groups, groups, mb_per_s, placement.start)
+                return resized(self.cold_rebalancing, self.cold_groups, groups, mb_per_s, placement.start)
         raise InvalidRequest(f"the nodes of cold groups on {name_of(prefix)} have not been started")
 
-    def with_cold_growth(self, growth: ColdRebalancing) -> Topology:
+    def with_cold_rebalancing(self, rebalancing: ColdRebalancing) -> Topology:
         """Return this topology with a new rebalancing state, keeping only the cold groups that the state uses.
 
         Raises InvalidRequest if those groups have not been admitted.
         """
-        if not {*growth.before_groups, *growth.goal_groups} <= set(self.all_cold_groups):
-            raise InvalidRequest(f"the nodes of {max(growth.before, growth.goal)} cold groups have not been started")
-        return self._placed(growth, self._used_placements(growth))
+        if not {*rebalancing.before_groups, *rebalancing.goal_groups} <= set(self.all_cold_groups):
+            raise InvalidRequest(
+                f"the nodes of {max(rebalancing.before, rebalancing.goal)} cold groups have not been started"
+            )
+        return self._placed(rebalancing, self._used_placements(rebalancing))
 
     @property
     def _cold_state(self) -> ColdRebalancing:
-        return self.cold_growth or ColdRebalancing(0, self.cold_groups, self.cold_groups, self.cold_groups)
+        return self.cold_rebalancing or ColdRebalancing(0, self.cold_groups, self.cold_groups, self.cold_groups)
 
-    def _used_placements(self, growth: ColdRebalancing) -> dict[int, ColdPlacement]:
+    def _used_placements(self, rebalancing: ColdRebalancing) -> dict[int, ColdPlacement]:
         # If both ranges have the same start, the longer one wins.
-        ranges = sorted((growth.before_groups, growth.goal_groups), key=len)
+        ranges = sorted((rebalancing.before_groups, rebalancing.goal_groups), key=len)
         return {one.start: ColdPlacement(one.start, len(one), self.prefix_of(one.start)) for one in ranges}
 
-    def _placed(self, growth: ColdRebalancing, by_start: dict[int, ColdPlacement]) -> Topology:
+    def _placed(self, rebalancing: ColdRebalancing, by_start: dict[int, ColdPlacement]) -> Topology:
         """Return this topology with these placements. Fields that match a new cluster are reset to their defaults."""
         placements = tuple(by_start[start] for start in sorted(by_start))
         groups = sum(placement.groups for placement in placements)
-        as_created = growth.before_groups == growth.goal_groups == range(growth.first) == range(groups)
+        as_created = rebalancing.before_groups == rebalancing.goal_groups == range(rebalancing.first) == range(groups)
         return msgspec.structs.replace(
             self,
             cold_groups=groups,
-            cold_growth=None if as_created else growth,
+            cold_rebalancing=None if as_created else rebalancing,
             cold_placements=() if placements == (ColdPlacement(0, groups),) else placements,
         )

@@ -325,7 +325,9 @@ class Replica(Member):
         """Return this replica's boot and the boots of its peers. Works in any state; includes only what is durable."""
         if self._has_unflushed_records:
             return BootIds(self.core.boot_id, False, [])
-        return BootIds(self.core.boot_id, self.state == VOTING, list(self.core.boot_ids.values()), self.handover.growth)
+        return BootIds(
+            self.core.boot_id, self.state == VOTING, list(self.core.boot_ids.values()), self.handover.rebalancing
+        )
 
     def begin_voting(self) -> None:
         """Start taking part in quorums, after everything was copied, verified and made durable."""

@@ -26,7 +26,7 @@ from ...model.placement.rebalancing import GroupShare, Rebalancing, moving_bucke
 from ..replica.paxos.member import VOTING
 from ..replica.replica import Replica
 from ..replica.state.engine import Engine
-from ..replica.upkeep.handover import PLACEMENT_KEY, stored_growth
+from ..replica.upkeep.handover import PLACEMENT_KEY, stored_rebalancing
 from .bucket_copies import BucketCopy
 from .context import NodeContext
 from .copying import ReplicaStep
@@ -59,7 +59,7 @@ class BucketPlacement:
         self._group = group
         self._steps = steps
         self._life_cycle = life_cycle
-        self._latest = node.topology.growth
+        self._latest = node.topology.rebalancing
         self._changed = asyncio.Event()
         self._completing: dict[int, asyncio.Task[Exception | None]] = {}  # by old group
         self._preparing = asyncio.Lock()
@@ -69,7 +69,7 @@ class BucketPlacement:
 
     def buckets_at_start(self, engine: Engine) -> list[int]:
         """Return the buckets that a new boot of the replica serves at first, before `begin`."""
-        rebalancing = stored_growth(engine.get(PLACEMENT_KEY))
+        rebalancing = stored_rebalancing(engine.get(PLACEMENT_KEY))
         if rebalancing is None and self._latest is not None:
             rebalancing = self._before(self._latest)
         if rebalancing is None:
@@ -79,7 +79,7 @@ class BucketPlacement:
 
     def begin(self, replica: Replica) -> None:
         """Apply the latest state of the rebalancing to a new boot of the replica."""
-        stored = stored_growth(replica.core.engine.get(PLACEMENT_KEY))
+        stored = stored_rebalancing(replica.core.engine.get(PLACEMENT_KEY))
         if stored is not None:
             replica.handover.resume(self._share(stored))
             self._record(stored)
@@ -107,7 +107,7 @@ class BucketPlacement:
     def begin_applying(self, message: ApplyRebalancing, reply: Reply) -> bool:
         """Apply a state of the rebalancing, whether this replica votes or not."""
         self._life_cycle.require_replica()
-        if message.growth.sealed:
+        if message.rebalancing.sealed:
             self._node.tasks.spawn("bucket-seal", self._seal_batch(message, reply))
         else:
             self._apply_now(message, reply)
@@ -116,7 +116,7 @@ class BucketPlacement:
     async def _seal_batch(self, message: ApplyRebalancing, reply: Reply) -> None:
         """Apply a state that seals a batch: its timelines are first written out, in slices."""
         try:
-            await self._prepare(message.growth)
+            await self._prepare(message.rebalancing)
             self._life_cycle.require_replica()
         except Exception as error:
             reply(error)
@@ -126,7 +126,7 @@ class BucketPlacement:
     def _apply_now(self, message: ApplyRebalancing, reply: Reply) -> None:
         reply_id = self._node.pending.enter(message, reply, self._node.now())
         try:
-            self._steps.take(lambda r: r.core.outbox.reply(reply_id, Pong(), self._place(r, message.growth)))
+            self._steps.take(lambda r: r.core.outbox.reply(reply_id, Pong(), self._place(r, message.rebalancing)))
         except Exception as error:
             waiting_reply = self._node.pending.leave(reply_id)
             if waiting_reply is not None:  # otherwise it has already failed with all others
@@ -139,7 +139,7 @@ class BucketPlacement:
             if replica is None or rebalancing.version <= replica.handover.version:
                 return
             step = self._steps.of(replica)
-            slices = replica.handover.leave(self._share(rebalancing, replica.handover.growth))
+            slices = replica.handover.leave(self._share(rebalancing, replica.handover.rebalancing))
             by = self._node.now() + LEAVE_S
             while True:
                 async with self._node.background.slice(by):
@@ -162,7 +162,7 @@ class BucketPlacement:
         rebalancing = self._latest
         if rebalancing is None or rebalancing.version <= replica.handover.version:
             return
-        share = self._share(rebalancing, replica.handover.growth)
+        share = self._share(rebalancing, replica.handover.rebalancing)
         replica.handover.place(rebalancing, share, learns=self._node.identity.learning)
         self._changed.set()
 
@@ -289,13 +289,13 @@ class BucketPlacement:
         if replica is None or replica.handover.placement is None:
             return None
         placement = replica.handover.placement
-        moving = moving_buckets(self._node.routing.static_map, placement.growth.low, placement.growth.high)
+        moving = moving_buckets(self._node.routing.static_map, placement.rebalancing.low, placement.rebalancing.high)
         return {
-            "version": placement.growth.version,
-            "buckets_moved": placement.growth.moved,
+            "version": placement.rebalancing.version,
+            "buckets_moved": placement.rebalancing.moved,
             "buckets": len(moving),
             "buckets_missing": len(placement.missing),
-            "is_sealed": placement.growth.sealed,
+            "is_sealed": placement.rebalancing.sealed,
             "is_emptied": not replica.owned,
             "reason": self.reason,
         }

@@ -123,7 +123,7 @@ class CutKeeper:
         self._steps.require_boot(replica)
         handover, sealed = replica.handover, self._sealed(replica)
         buckets = replica.core.owned | sealed
-        groups = 0 if handover.growth is None else handover.growth.high
+        groups = 0 if handover.rebalancing is None else handover.rebalancing.high
         held = CutHeld(np.packbits(buckets.mask).tobytes(), list(sealed), groups, handover.version, handover.since, [])
         replica.cuts.open[name] = FrozenReplica(replica.core, engine.freeze(replica.core.buckets), buckets)
         self._leases[name] = _Lease(replica, engine.commit(), held, now, now)
@@ -134,10 +134,10 @@ class CutKeeper:
     def _sealed(self, replica: Replica) -> BucketSet:
         """Return the buckets that are being handed over by this group, as far as this replica has their votes."""
         placement, static_map, count = replica.handover.placement, self._node.routing.static_map, replica.core.buckets
-        if placement is None or not (growth := placement.growth).sealed:
+        if placement is None or not (rebalancing := placement.rebalancing).sealed:
             return BucketSet.of((), count)
-        batch = moving_buckets(static_map, growth.low, growth.high)[growth.span]
-        leaving = BucketSet.of(batch[owners_during(static_map, growth)[batch] == self._node.group], count)
+        batch = moving_buckets(static_map, rebalancing.low, rebalancing.high)[rebalancing.span]
+        leaving = BucketSet.of(batch[owners_during(static_map, rebalancing)[batch] == self._node.group], count)
         return leaving - [*placement.lost, *placement.absent, *placement.missing]
 
     def _resume(self, replica: Replica, name: str) -> CutHeld:

@@ -103,7 +103,7 @@ class FileDonor:
         if (replica := self._life_cycle.replica) is None:
             return "its database is closed"
         moves = replica.handover
-        if (moves.growth is not None and not moves.growth.done) or moves.missing or moves.has_moved_rows:
+        if (moves.rebalancing is not None and not moves.rebalancing.done) or moves.missing or moves.has_moved_rows:
             return "buckets are moving"
         return "it has a quarantine" if len(replica.core.quarantine) else ""
 

@@ -193,7 +193,7 @@ class FilePurger:
             raise Unavailable("the end of its rejoin")
         if replica is None or not self._life_cycle.votes_allowed or replica.state != VOTING:
             raise Unavailable(f"its start ({self._life_cycle.failed if replica is None else 'it is joining'})")
-        rebalancing, quarantine = replica.handover.growth, replica.core.quarantine
+        rebalancing, quarantine = replica.handover.rebalancing, replica.core.quarantine
         # Until then, two groups have rows of a bucket, and only one of them learns of deletions.
         if rebalancing is not None and (not rebalancing.done or replica.handover.missing):
             raise Unavailable("the end of the change of the number of storage groups (`timetier scale status`)")

@@ -406,7 +406,7 @@ class StorageService:
 
     def update(self, topology: Topology) -> None:
         self._node.routing = Routing(topology)
-        self._placement.apply(topology.growth)
+        self._placement.apply(topology.rebalancing)
         self._restore_gate.update(topology, self._life_cycle.replica)
         self._reader.update(topology)
         self._clock_monitor.update(topology)
@@ -461,7 +461,7 @@ class StorageService:
         require_data(replica)
         handover, clock = replica.handover, await self._clock_monitor.answer(AskClock())
         is_damaged = bool(self._quarantine.lost)
-        return Survivor(replica.boot_ids().votes, handover.growth, sorted(handover.missing), clock, is_damaged)
+        return Survivor(replica.boot_ids().votes, handover.rebalancing, sorted(handover.missing), clock, is_damaged)
 
     async def _learn_consumed(self, message: ConsumedTables) -> Message:
         self._life_cycle.require_replica()

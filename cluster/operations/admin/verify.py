@@ -226,7 +226,7 @@ class _Comparison:
         self.at = b""  # position of the comparison: a timeline key, or a prefix of one
         self.left = BucketSet.of(buckets, routing.topology.buckets).mask  # buckets that are still to be compared
         self.served = self.left  # buckets that all live replicas have served since the comparison of the group began
-        self.growth = routing.topology.growth  # the latest state that any replica has reported
+        self.rebalancing = routing.topology.rebalancing  # the latest state that any replica has reported
         self.first: dict[int, Rebalancing | None] = {}  # states of the replicas when the comparison of the group began
         self.comparison = Comparison()  # of the current page
         self.given_up: set[int] = set()  # groups with too few live replicas
@@ -252,7 +252,7 @@ class _Comparison:
 
     def _wanted(self, group: int) -> list[int]:
         """Return the buckets of a group that are still to be compared, as far as known."""
-        return list(BucketSet(served_between(self.routing, group, self.growth, self.growth) & self.left))
+        return list(BucketSet(served_between(self.routing, group, self.rebalancing, self.rebalancing) & self.left))
 
     def _update_served(self) -> Script[None]:
         """Ask the live replicas how far a rebalancing is, and update `served`."""
@@ -261,9 +261,9 @@ class _Comparison:
         answers, _ = yield from Query(AskBootIds(), BootIds, patience).ask_all(live)
         self.served = np.ones_like(self.left)
         for node, answer in answers.items():
-            last = answer.growth
-            if last is not None and (self.growth is None or last.version > self.growth.version):
-                self.growth = last
+            last = answer.rebalancing
+            if last is not None and (self.rebalancing is None or last.version > self.rebalancing.version):
+                self.rebalancing = last
                 self.report.groups = max(self.report.groups, last.high)
             self.served &= served_between(self.routing, self.group, self.first.setdefault(live[node], last), last)
 

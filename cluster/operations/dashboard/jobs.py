@@ -23,15 +23,15 @@ _ROUTER_AWAY = "the Router, which starts jobs and records the runs of the sink, 
 def jobs(
     found: ClusterStatus,
     backups: Sequence[LoggedBackup],
-    storage_growth: BucketMoveStatus,
-    cold_growth: BlockMoveStatus,
+    storage_rebalancing: BucketMoveStatus,
+    cold_rebalancing: BlockMoveStatus,
     now_s: float,
 ) -> dict[str, Any]:
     """Return what runs in the background. `backups`: as `BackupLog` lists them."""
     router = found["router"]
     moves = (
-        ("storage", storage_growth.get("storage_groups"), storage_growth),
-        ("cold", cold_growth.get("cold_groups"), cold_growth),
+        ("storage", storage_rebalancing.get("storage_groups"), storage_rebalancing),
+        ("cold", cold_rebalancing.get("cold_groups"), cold_rebalancing),
     )
     return {
         "knows_runs": "runs" in router,

@@ -217,8 +217,8 @@ def _doing(node: ActorStatus) -> str:
         return f"copies its lost data: {rejoin['percent']} % of the phase {rejoin['phase']}"
     if check := node.get("copy_check"):
         return f"compares its copied data: {check['buckets_done']:,} of {check['buckets']:,} buckets"
-    if (growth := node.get("growth")) and growth.get("buckets_missing"):
-        return f"copies {growth['buckets_missing']:,} buckets from another group"
+    if (rebalancing := node.get("growth")) and rebalancing.get("buckets_missing"):
+        return f"copies {rebalancing['buckets_missing']:,} buckets from another group"
     filling = [disk for disk in node.get("disks", ()) if disk["state"] == "replacing"]
     if filling:
         rebuild = filling[0].get("rebuild", {})

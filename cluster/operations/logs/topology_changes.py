@@ -36,14 +36,14 @@ def topology_changes(old: Topology, new: Topology) -> Iterator[str]:
 
 
 def _buckets(topology: Topology) -> str:
-    move = topology.growth
+    move = topology.rebalancing
     if move is None or not (move.done or move.is_under_way):
         return ""
     return f"the move of buckets to {count(move.goal, 'storage group')} {_stage(move.is_under_way, move.paused)}"
 
 
 def _blocks(topology: Topology) -> str:
-    move = topology.cold_growth
+    move = topology.cold_rebalancing
     if move is None:
         return ""
     store = f" on {name_of(topology.goal_prefix)}" if topology.cold_placements else ""

@@ -217,7 +217,7 @@ class Mover:
     def _urgent_groups(self, rebalancing: Rebalancing) -> list[int] | None:
         """Return the groups of a sealed batch, or of the buckets that have just moved. None: other news, for all."""
         routing = self._view.routing
-        states = filter(None, (routing.topology.growth, self._seal))
+        states = filter(None, (routing.topology.rebalancing, self._seal))
         known = max(states, key=lambda state: state.version, default=None)
         if rebalancing.sealed:
             return groups_of_moves(routing.static_map, rebalancing, rebalancing.span)
@@ -264,7 +264,7 @@ class Mover:
         nodes = [topology.storage_node(g, r) for g in range(rebalancing.high) for r in range(topology.storage_replicas)]
         while nodes:
             answers = yield from call_each(nodes, AskArrived(), _PATIENCE)
-            states = [self._view.routing.topology.growth, *answers.values()]
+            states = [self._view.routing.topology.rebalancing, *answers.values()]
             if any(isinstance(one, Rebalancing | Arrived) and one.version > rebalancing.version for one in states):
                 return False
             late = []

@@ -106,7 +106,7 @@ def catch_up_with_nodes(view: View) -> Script[None]:
     if reasons:
         node, reason = next(iter(reasons.items()))
         raise Unavailable(f"{node} has not told where the buckets are: {reason}")
-    states = [topology.growth, *(answer.growth for answer in answers.values())]
+    states = [topology.rebalancing, *(answer.rebalancing for answer in answers.values())]
     # A state that only lists new groups is the Router's own, and never in the log.
     logged = [state for state in states if state is not None and (state.done or state.is_under_way)]
 
@@ -146,7 +146,7 @@ def to_groups(routing: Routing, wanted: int, mb_per_s: float = 0.0) -> Callable[
             return msgspec.structs.replace(following, version=last.version + 1, mb_per_s=mb_per_s)
         # Only the log knows where the buckets are. A change that began with any other number would give them to groups
         # that don't have them.
-        known = topology.growth
+        known = topology.rebalancing
         first = topology.storage_groups if known is None else known.low
         present = first if last is None else last.goal
         if wanted == present:

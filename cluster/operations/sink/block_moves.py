@@ -69,10 +69,10 @@ def move_blocks(
 
     def limits() -> RateLimits:
         topology = view.routing.topology
-        if topology.cold_growth is None or not topology.cold_growth.mb_per_s:
+        if topology.cold_rebalancing is None or not topology.cold_rebalancing.mb_per_s:
             return settings.limits
         copies = (topology.cold_replicas if topology.goal_prefix is None else 1) + 1  # each block is read once, too
-        return RateLimits(cold_bytes_per_s=topology.cold_growth.mb_per_s * _MIB * copies)
+        return RateLimits(cold_bytes_per_s=topology.cold_rebalancing.mb_per_s * _MIB * copies)
 
     began_s = view.now()
     epoch = Epoch(view, settings, run, now_us)
@@ -124,8 +124,8 @@ class _BlockMover:
             run.report.add_error(error.message)
 
     def _must_stop(self) -> bool:
-        growth = self._run.view.routing.topology.cold_growth
-        return growth is None or growth.paused
+        rebalancing = self._run.view.routing.topology.cold_rebalancing
+        return rebalancing is None or rebalancing.paused
 
     def _is_misplaced(self, link: Link) -> bool:
         routing = self._run.view.routing
@@ -194,7 +194,7 @@ class _BlockMover:
         """
         run = self._run
         topology = run.view.routing.topology
-        assert topology.cold_growth is not None, "this run has not been stopped"
+        assert topology.cold_rebalancing is not None, "this run has not been stopped"
         leaving = [group for group in topology.all_cold_groups if topology.is_leaving(group)]
         if not leaving:
             return True

@@ -504,7 +504,7 @@ def _purge_caches(run: SinkRun) -> Script[list[str]]:
 def _purge_storage(run: SinkRun) -> Script[list[str]]:
     """Have all storage nodes purge, and wait for them. Return what is left."""
     view, settings = run.view, run.settings
-    growth = view.routing.topology.growth
+    rebalancing = view.routing.topology.rebalancing
     nodes = [node for group in run.storage_groups for node in view.routing.storage_nodes(group)]
     left = list(run.absent.values())
     ticket, has_kept = view.random.randbytes(16), KEPT_CHANGES.is_open(view.routing.topology.cluster_version)
@@ -512,7 +512,7 @@ def _purge_storage(run: SinkRun) -> Script[list[str]]:
     recent: deque[list[str]] = deque(maxlen=_RECENT_STATES)
     changed_s, backoff = view.now(), Backoff(settings.back_off_s / 4, _LONGEST_POLL_S)
     # A move may bring rows from a node that has yet to purge to one that is done.
-    while view.routing.topology.growth == growth and (growth is None or not growth.is_under_way):
+    while view.routing.topology.rebalancing == rebalancing and (rebalancing is None or not rebalancing.is_under_way):
         if not waiting:
             return left
         message = Purge(ticket, run.spared_changes_s() if has_kept else 0.0)

@@ -117,7 +117,7 @@ async def sink_in_shares(
 
 def _groups_with_shares(topology: Topology) -> list[int]:
     """Return the cold groups, or none if a run is not divided."""
-    is_moving = topology.cold_growth is not None and topology.cold_growth.is_under_way
+    is_moving = topology.cold_rebalancing is not None and topology.cold_rebalancing.is_under_way
     groups = topology.used_cold_groups
     return groups if len(groups) > 1 and not is_moving else []
 

@@ -61,7 +61,7 @@ def collect_parts(run: SinkRun, erase_within_s: float, *, purge: bool) -> Script
 def _tables(run: SinkRun, *, of_majority: bool) -> Script[list[bytes]]:
     """Return the tables in the run's groups. While buckets move, any group may get some of its buckets."""
     topology = run.view.routing.topology
-    is_moving = topology.growth is not None and not topology.growth.done
+    is_moving = topology.rebalancing is not None and not topology.rebalancing.done
     groups = set(range(topology.storage_groups)) - run.absent.keys() if is_moving else run.storage_groups
     return tables_in_use(run.view, run.settings, of_majority=of_majority, groups=groups)
 

@@ -218,8 +218,8 @@ class Sinker:
             self.turns.leave(task, range(topology.buckets))
         yield from self._rewrite_rest(task)
         self.turns.leave(task, self.run.unlinked)
-        growth = self.run.view.routing.topology.growth
-        if growth != topology.growth or (growth is not None and growth.sealed):
+        rebalancing = self.run.view.routing.topology.rebalancing
+        if rebalancing != topology.rebalancing or (rebalancing is not None and rebalancing.sealed):
             self.turns.leave(task, range(topology.buckets))  # any may have gone to a group that was scanned before
 
     def _apply_keep_last(self, task: TableSink) -> Script[None]:
@@ -274,7 +274,7 @@ class Sinker:
             at = bisect_left(buckets, position.bucket) if position.bucket >= 0 else len(buckets)
             self._report_progress(task, done_before + at)
         topology = run.view.routing.topology
-        is_at_rest = (topology.growth is None or topology.growth.done) and topology.cold_growth is None
+        is_at_rest = (topology.rebalancing is None or topology.rebalancing.done) and topology.cold_rebalancing is None
         if topology.storage_groups == topology.cold_groups and is_at_rest:  # else others add to the same files
             yield from self.writer.flush_all(task)
         self.buckets_done = done_before + len(buckets)

@@ -326,7 +326,7 @@ async def _tables_with_data(
     """Return the tables that have rows and a policy; tables without a policy do not sink."""
     topology = store.view.routing.topology
     present = [group for group in range(topology.storage_groups) if group not in absent]
-    is_moving = topology.growth is not None and not topology.growth.done  # then their order matters
+    is_moving = topology.rebalancing is not None and not topology.rebalancing.done  # then their order matters
     searches = [
         tables_in_use(store.view, SinkSettings(), groups=its) for its in ([present] if is_moving else zip(present))
     ]

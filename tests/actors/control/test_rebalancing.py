@@ -131,13 +131,13 @@ async def leave_a_batch_sealed() -> int:
     async with await connect_async(namespace=NAMESPACE) as store:
         mover = Mover(store.view)
         await drive(change(store.view, resumed), store.transport)
-        growth = await drive(mover.read(), store.transport)
-        while growth is not None:
-            await drive(mover.announce(growth), store.transport)
-            if growth.sealed:
-                return growth.moved
-            await store.router_call("publish_growth", msgspec.msgpack.encode(growth), timeout_s=60.0)
-            growth = await drive(mover.advance(growth), store.transport)
+        rebalancing = await drive(mover.read(), store.transport)
+        while rebalancing is not None:
+            await drive(mover.announce(rebalancing), store.transport)
+            if rebalancing.sealed:
+                return rebalancing.moved
+            await store.router_call("publish_growth", msgspec.msgpack.encode(rebalancing), timeout_s=60.0)
+            rebalancing = await drive(mover.advance(rebalancing), store.transport)
     raise AssertionError("nothing moves")
 
 

@@ -86,7 +86,7 @@ def test_a_node_that_is_known_not_to_serve_goes_first_but_a_silent_one_may_still
 
 
 def test_moves_and_restores_hold_all_but_cache_nodes() -> None:
-    moving = msgspec.structs.replace(TOPOLOGY, growth=Rebalancing(1, 1, 2, turns=((1, 1),)))
+    moving = msgspec.structs.replace(TOPOLOGY, rebalancing=Rebalancing(1, 1, 2, turns=((1, 1),)))
     restoring = msgspec.structs.replace(TOPOLOGY, restoring=Restoring("r", COPYING))
     for topology in (moving, restoring):
         assert [name for name in states() if not why_not_now(name, states(), topology)] == ["cache-0-0"]

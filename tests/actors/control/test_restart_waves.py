@@ -172,7 +172,11 @@ def test_the_nodes_of_a_wave_that_has_failed_go_first_and_together() -> None:
 
 @pytest.mark.parametrize(
     ("work", "sink_run"),
-    [({"growth": Rebalancing(1, 1, 2, turns=((1, 1),))}, ""), ({"restoring": Restoring("r", COPYING)}, ""), ({}, "r")],
+    [
+        ({"rebalancing": Rebalancing(1, 1, 2, turns=((1, 1),))}, ""),
+        ({"restoring": Restoring("r", COPYING)}, ""),
+        ({}, "r"),
+    ],
 )
 def test_a_move_a_restore_and_the_sink_hold_all_groups_with_data(work: dict[str, Any], sink_run: str) -> None:
     restart = Restart(2)

@@ -51,7 +51,7 @@ class World:
 
     async def router_topology(self) -> Any:
         self.looks += 1
-        return SimpleNamespace(cold_growth=None)
+        return SimpleNamespace(cold_rebalancing=None)
 
     async def __aenter__(self) -> World:
         return self

@@ -190,11 +190,14 @@ def assessed(changes: dict[str, dict[str, Any]], router: RouterStatus = ROUTER, 
 @pytest.mark.parametrize(
     ("shape", "alarm"),
     [
-        ({"growth": Rebalancing(3, 1, 2, moved=4, paused=True)}, "from 1 to 2 storage groups is paused"),
-        ({"growth": Rebalancing(3, 1, 2, moved=4, paused=True, back=True)}, "from 2 to 1 storage groups is paused"),
-        ({"cold_growth": ColdRebalancing(2, 1, 1, 2, paused=True)}, "from 1 to 2 cold groups is paused"),
-        ({"growth": Rebalancing(3, 1, 2, moved=4)}, ""),
-        ({"growth": Rebalancing(3, 1, 2, moved=4, paused=True, done=True)}, ""),
+        ({"rebalancing": Rebalancing(3, 1, 2, moved=4, paused=True)}, "from 1 to 2 storage groups is paused"),
+        (
+            {"rebalancing": Rebalancing(3, 1, 2, moved=4, paused=True, back=True)},
+            "from 2 to 1 storage groups is paused",
+        ),
+        ({"cold_rebalancing": ColdRebalancing(2, 1, 1, 2, paused=True)}, "from 1 to 2 cold groups is paused"),
+        ({"rebalancing": Rebalancing(3, 1, 2, moved=4)}, ""),
+        ({"rebalancing": Rebalancing(3, 1, 2, moved=4, paused=True, done=True)}, ""),
     ],
 )
 def test_a_paused_move_is_shown_with_the_command_that_continues_it(shape: dict[str, Any], alarm: str) -> None:
@@ -285,7 +288,7 @@ def test_a_cold_group_that_is_being_emptied_needs_no_room_but_is_read() -> None:
     def leaving(status: dict[str, Any]) -> ClusterStatus:
         nodes = [*healthy().values(), *(actor_status(f"cold-1-{n}", **status) for n in range(3))]
         change = ColdRebalancing(2, 2, 2, 1)
-        return assess(ROUTER, nodes, None, small_topology(storage_groups=2, cold_groups=2, cold_growth=change))
+        return assess(ROUTER, nodes, None, small_topology(storage_groups=2, cold_groups=2, cold_rebalancing=change))
 
     assert leaving({"state": "serving", "disks": [disk(0, 0)]})["alarms"] == []
     assert leaving(AWAY)["outages"] == [{"fails": "cold reads", "actors": ["cold group 1"], "everywhere": False}]
@@ -302,17 +305,17 @@ def test_a_timeline_that_a_majority_has_in_quarantine_is_in_the_headline() -> No
 def test_nodes_of_a_new_group_that_ray_has_yet_to_create_are_no_alarm() -> None:
     new = ["storage-1-0", "storage-1-1", "storage-1-2", "cache-1-0"]
     added = Rebalancing(0, 1, 2)
-    found = assessed(dict.fromkeys(new, AWAY), growth=added)
+    found = assessed(dict.fromkeys(new, AWAY), rebalancing=added)
     assert headline(found) == "All data can be read and written; 7 of 11 nodes work, the others are starting."
-    hung = assessed({name: {**AWAY, "restarts": 0} for name in new}, growth=added)
+    hung = assessed({name: {**AWAY, "restarts": 0} for name in new}, rebalancing=added)
     assert ([alarm["actor"] for alarm in hung["alarms"]], hung["outages"]) == (new, [])
 
 
 def test_an_emptied_group_is_needed_until_a_majority_has_copied_its_buckets() -> None:
     away, emptied = {f"storage-1-{n}": AWAY for n in range(3)}, Rebalancing(9, 1, 2, back=True)
     late = {"growth": {"buckets_missing": 8, "reason": ""}}
-    assert assessed(away | {"storage-0-0": late}, growth=emptied)["outages"] == []
-    (outage,) = assessed(away | {"storage-0-0": late, "storage-0-1": late}, growth=emptied)["outages"]
+    assert assessed(away | {"storage-0-0": late}, rebalancing=emptied)["outages"] == []
+    (outage,) = assessed(away | {"storage-0-0": late, "storage-0-1": late}, rebalancing=emptied)["outages"]
     assert outage["actors"] == ["storage group 1"]
 
 

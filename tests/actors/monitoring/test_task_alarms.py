@@ -177,7 +177,7 @@ def test_only_lasting_trouble_is_an_alarm_with_advice_and_a_metric(state: str) -
 
 
 @pytest.mark.parametrize(
-    ("peer", "growth"),
+    ("peer", "rebalancing"),
     [
         ({"state": "unreachable"}, None),
         ({"state": "learning"}, None),
@@ -188,11 +188,11 @@ def test_only_lasting_trouble_is_an_alarm_with_advice_and_a_metric(state: str) -
     ],
 )
 def test_a_wait_that_the_cluster_explains_is_no_alarm_but_a_bug_is(
-    peer: dict[str, Any], growth: Rebalancing | None
+    peer: dict[str, Any], rebalancing: Rebalancing | None
 ) -> None:
     for state, expected in (("overdue", set()), ("failing", {"task storage-0-0/work"})):
         nodes = [actor_status("storage-0-0", tasks=[task(state)]), actor_status("storage-0-1", **peer)]
-        assert subjects(assess(ROUTER, nodes, None, small_topology(buckets=128, growth=growth))) == expected
+        assert subjects(assess(ROUTER, nodes, None, small_topology(buckets=128, rebalancing=rebalancing))) == expected
 
 
 @pytest.mark.parametrize(("sink", "expected"), [("run 7 failed", ["sink", "erasure cold"]), ("late", ["erasure cold"])])

@@ -76,9 +76,9 @@ def test_the_router_finishes_the_step_of_a_dead_mover(tmp_path: Path, monkeypatc
             router = Router("ns", str(tmp_path / "router"), config.to_json(), (), StorageAccess)
             service = await router._startup.opened()
 
-            growth = await cluster.move(2, batches=0, stop_sealed=True)
-            assert growth.sealed
-            await router.publish_growth(msgspec.msgpack.encode(cluster.topology.growth))
+            rebalancing = await cluster.move(2, batches=0, stop_sealed=True)
+            assert rebalancing.sealed
+            await router.publish_growth(msgspec.msgpack.encode(cluster.topology.rebalancing))
 
             async def has_alarm() -> bool:
                 return "task router/move-watch" in dict(task_alarms([await router.status()], are_waits_explained=True))
@@ -90,7 +90,7 @@ def test_the_router_finishes_the_step_of_a_dead_mover(tmp_path: Path, monkeypatc
             has_bug = False
 
             def has_arrived() -> bool:
-                known = service.state.topology().growth
+                known = service.state.topology().rebalancing
                 return known is not None and known.moved == cluster.batch
 
             await wait_for(has_arrived, "the batch to arrive", 30)

@@ -30,7 +30,7 @@ class Mover(BucketMover):
     def __init__(self) -> None:
         self._store = cast("Any", Store())
         self._connecting = asyncio.Lock()
-        self._growth = self._began = self._mover = None
+        self._rebalancing = self._began = self._mover = None
         self._reason = ""
         self._logged_tenths = -1
         self.tasks = TaskRunner("mover")

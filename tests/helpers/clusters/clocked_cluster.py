@@ -112,10 +112,10 @@ class ClockedCluster(InProcessCluster):
     async def add_group(self) -> None:
         """Start a second storage group, and move its buckets to it."""
 
-        async def publish(growth: Rebalancing) -> None:
-            self.change_topology(growth=growth)
+        async def publish(rebalancing: Rebalancing) -> None:
+            self.change_topology(rebalancing=rebalancing)
 
-        self.change_topology(storage_groups=2, growth=Rebalancing(0, 1, 2))
+        self.change_topology(storage_groups=2, rebalancing=Rebalancing(0, 1, 2))
         await self.start()
         await self.start_cache_node("cache-1-0", clock=self._loop.time, seed=0)
         await self.run(change(self.store.view, to_groups(self.store.view.routing, 2)))

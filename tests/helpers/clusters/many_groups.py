@@ -131,17 +131,17 @@ class ManyGroups(InProcessCluster):
         """Add a storage group, and move about half of its buckets to it."""
         low = self.topology.storage_groups
 
-        async def publish(growth: Rebalancing) -> None:
-            self.change_topology(growth=growth)
-            if growth.moved >= self.topology.buckets // (low + 1) // 2:
+        async def publish(rebalancing: Rebalancing) -> None:
+            self.change_topology(rebalancing=rebalancing)
+            if rebalancing.moved >= self.topology.buckets // (low + 1) // 2:
                 raise StopAsyncIteration
 
-        self.change_topology(storage_groups=low + 1, growth=Rebalancing(0, low, low + 1))
+        self.change_topology(storage_groups=low + 1, rebalancing=Rebalancing(0, low, low + 1))
         await self.start()
         await self.run(change(self.store.view, to_groups(self.store.view.routing, low + 1)))
         with suppress(StopAsyncIteration):
             await move_buckets(Mover(self.store.view), self.client, publish)
-        assert self.topology.growth is not None and self.topology.growth.is_under_way
+        assert self.topology.rebalancing is not None and self.topology.rebalancing.is_under_way
 
     # ------------------------------------------------------------ faults
 

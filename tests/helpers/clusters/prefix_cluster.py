@@ -63,7 +63,7 @@ class PrefixCluster(ScriptedCluster):
         self._publish(self.topology.admitting_cold(1, prefix))
         self.stores[url] = self._shared[url]
         await self.start_cold_nodes()
-        self._publish(self.topology.with_cold_growth(self.topology.moving_cold(1, prefix)))
+        self._publish(self.topology.with_cold_rebalancing(self.topology.moving_cold(1, prefix)))
 
     async def finish_move(self) -> None:
         """Move the blocks, and stop the nodes that are left without any."""
@@ -74,8 +74,8 @@ class PrefixCluster(ScriptedCluster):
             if report.is_done:
                 break
         assert report.is_done, report
-        assert self.topology.cold_growth is not None
-        self._publish(self.topology.with_cold_growth(finished(self.topology.cold_growth)))
+        assert self.topology.cold_rebalancing is not None
+        self._publish(self.topology.with_cold_rebalancing(finished(self.topology.cold_rebalancing)))
         await self.stop_nodes(*self.nodes.keys() - set(self.topology.node_names()))
 
     def _publish(self, topology: Topology) -> None:

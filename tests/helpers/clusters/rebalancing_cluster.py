@@ -32,7 +32,7 @@ class RebalancingCluster(ScriptedCluster):
 
     def __init__(self, folder: Path, *, name: str = "a", batch: int = 16) -> None:
         super().__init__(folder, name=name, groups=2)
-        self.topology = msgspec.structs.replace(self.topology, growth=Rebalancing(0, 1, 2))
+        self.topology = msgspec.structs.replace(self.topology, rebalancing=Rebalancing(0, 1, 2))
         self.hears = True
         self.batch = batch
 
@@ -51,12 +51,12 @@ class RebalancingCluster(ScriptedCluster):
         if self.view.routing.topology.epoch < self.topology.epoch:
             self.view.update(self.topology)
 
-    async def publish(self, growth: Rebalancing) -> None:
+    async def publish(self, rebalancing: Rebalancing) -> None:
         """Send a state to all storage nodes, and to the client if `hears` is set."""
         shape: Topology = self.topology
-        if shape.growth is not None and growth.version <= shape.growth.version:
+        if shape.rebalancing is not None and rebalancing.version <= shape.rebalancing.version:
             return
-        self.topology = msgspec.structs.replace(shape, growth=growth, epoch=shape.epoch + 1)
+        self.topology = msgspec.structs.replace(shape, rebalancing=rebalancing, epoch=shape.epoch + 1)
         self._mover.update(self.topology)
         if self.hears:
             self.tell_client()
@@ -75,23 +75,23 @@ class RebalancingCluster(ScriptedCluster):
         """
         settings = MoveSettings(first_batch=self.batch, most_buckets=self.batch, late_s=1.0)
         mover, transport = Mover(self._mover, settings), self.network.transport("mover")
-        growth = await drive(mover.read(), transport)
-        if growth is None or not growth.sealed:  # else that batch has to arrive first
+        rebalancing = await drive(mover.read(), transport)
+        if rebalancing is None or not rebalancing.sealed:  # else that batch has to arrive first
             await drive(change(self._mover, to_groups(Routing(self.topology), groups)), transport)
-            growth = await drive(mover.read(), transport)
-        assert growth is not None
-        begun = growth.moved
+            rebalancing = await drive(mover.read(), transport)
+        assert rebalancing is not None
+        begun = rebalancing.moved
         while True:
-            await drive(mover.announce(growth), transport)
-            if not growth.sealed:
-                await self.publish(growth)
-            is_there = batches >= 0 and abs(growth.moved - begun) >= batches * self.batch
-            if is_there and (growth.sealed or not stop_sealed):
-                return growth
-            following = await drive(mover.advance(growth), transport)
+            await drive(mover.announce(rebalancing), transport)
+            if not rebalancing.sealed:
+                await self.publish(rebalancing)
+            is_there = batches >= 0 and abs(rebalancing.moved - begun) >= batches * self.batch
+            if is_there and (rebalancing.sealed or not stop_sealed):
+                return rebalancing
+            following = await drive(mover.advance(rebalancing), transport)
             if following is None:
-                return growth
-            growth = following
+                return rebalancing
+            rebalancing = following
 
 
 class HookedTransport(MemoryTransport):

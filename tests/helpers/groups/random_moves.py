@@ -89,26 +89,26 @@ class Schedule:
 
     def step(self) -> None:
         """Take the next step of the move, if a majority of each group knows the last one."""
-        moves, growth = self.moves, self.moves.growth
+        moves, rebalancing = self.moves, self.moves.rebalancing
         for place in self._reachable():
             if self.random.random() < 0.7:
                 moves.apply(place)
-        known = [sum(self._version((g, n)) >= growth.version for n in range(3)) for g in range(2)]
+        known = [sum(self._version((g, n)) >= rebalancing.version for n in range(3)) for g in range(2)]
         if min(known) < 2:
             return
-        target = 0 if growth.back else 1
-        if growth.sealed:
+        target = 0 if rebalancing.back else 1
+        if rebalancing.sealed:
             if sum(self._is_ready((target, number)) for number in range(3)) >= 2:
-                self._next(sealed=False, batch=0, moved=0 if growth.back else len(MOVING))
-        elif growth.moved != (0 if growth.back else len(MOVING)):
+                self._next(sealed=False, batch=0, moved=0 if rebalancing.back else len(MOVING))
+        elif rebalancing.moved != (0 if rebalancing.back else len(MOVING)):
             for place in self._reachable():
                 if self.random.random() < 0.5:
                     moves.prepare(place)
             self._run(self.random.choice([0.0, 0.01]))
             self._next(sealed=True, batch=len(MOVING))
         else:
-            turns = (*growth.turns, (growth.version + 1, growth.moved))
-            self._next(back=not growth.back, turns=turns)
+            turns = (*rebalancing.turns, (rebalancing.version + 1, rebalancing.moved))
+            self._next(back=not rebalancing.back, turns=turns)
 
     def _next(self, **changes: object) -> None:
         away, self.moves.away = self.moves.away, {(g, n) for g in range(2) for n in range(3)}
@@ -179,23 +179,23 @@ class Schedule:
             side.cut.clear()
         self._run(2.0)
         for _ in range(30):
-            growth = self.moves.growth
+            rebalancing = self.moves.rebalancing
             for place in self._reachable():
                 self.moves.apply(place)
             for place in self._reachable():
                 if self.moves.replica(place).handover.wanted():
                     self.moves.copy(place)
             missing = [place for place in self._reachable() if self.moves.replica(place).handover.missing]
-            if not growth.sealed and not missing:
+            if not rebalancing.sealed and not missing:
                 break
-            if growth.sealed:
+            if rebalancing.sealed:
                 self.step()
         else:
-            raise AssertionError(f"the move does not end: {growth}")
+            raise AssertionError(f"the move does not end: {rebalancing}")
         self.write()
         self._run(3.0)
         self._answers()
-        owner = 1 if self.moves.growth.moved else 0
+        owner = 1 if self.moves.rebalancing.moved else 0
         newest = max([0, *self.acked.values()])
         for number in range(3):
             timeline = self.moves.replica((owner, number)).core.timelines.of(KEY)
@@ -250,7 +250,7 @@ class Schedule:
 
     def _is_ready(self, place: Where) -> bool:
         answer = self.moves.ask(f"storage-{place[0]}-{place[1]}", AskArrived())
-        return isinstance(answer, Arrived) and answer.version == self.moves.growth.version and answer.ready
+        return isinstance(answer, Arrived) and answer.version == self.moves.rebalancing.version and answer.ready
 
     def _place(self) -> Where:
         """Return a replica, mostly one that serves the timeline."""

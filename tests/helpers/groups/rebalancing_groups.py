@@ -26,7 +26,7 @@ from timetier.cluster.model.messages import (
 from timetier.cluster.model.placement.rebalancing import GroupShare, Rebalancing, moving_buckets, share_of
 from timetier.cluster.model.placement.static_map import load_map
 from timetier.cluster.nodes.replica.replica import Replica
-from timetier.cluster.nodes.replica.upkeep.handover import PLACEMENT_KEY, stored_growth
+from timetier.cluster.nodes.replica.upkeep.handover import PLACEMENT_KEY, stored_rebalancing
 from timetier.cluster.nodes.storage.bucket_copies import BucketCopy
 
 from groups.replica_group import ReplicaGroup, write_message
@@ -54,11 +54,11 @@ class _Side(ReplicaGroup):
         super().__init__(seed, buckets=BUCKETS, owned=owned)
 
     def start(self, number: int) -> None:
-        growth = stored_growth(self.members[number].engine.get(PLACEMENT_KEY))
-        share = GroupShare(frozenset(self.first)) if growth is None else share_of(MAP, growth, self.group)
+        rebalancing = stored_rebalancing(self.members[number].engine.get(PLACEMENT_KEY))
+        share = GroupShare(frozenset(self.first)) if rebalancing is None else share_of(MAP, rebalancing, self.group)
         self.owned = sorted(share.owned)
         super().start(number)
-        if growth is not None:
+        if rebalancing is not None:
             self.replica(number).handover.resume(share)
 
 
@@ -67,7 +67,7 @@ class RebalancingGroups:
 
     def __init__(self, seed: int = 1) -> None:
         self.groups = [_Side(0, seed, range(BUCKETS)), _Side(1, seed + 1, ())]
-        self.growth = Rebalancing(1, 1, 2)
+        self.rebalancing = Rebalancing(1, 1, 2)
         self.away: set[Where] = set()  # replicas that receive no states and can't be called
 
     def replica(self, place: Where) -> Replica:
@@ -75,9 +75,9 @@ class RebalancingGroups:
 
     # ---- states
 
-    def tell(self, growth: Rebalancing | None = None) -> None:
+    def tell(self, rebalancing: Rebalancing | None = None) -> None:
         """Have all replicas apply a state, and make that durable."""
-        self.growth = growth or self.growth
+        self.rebalancing = rebalancing or self.rebalancing
         for group in range(2):
             for number in range(3):
                 if (group, number) not in self.away:
@@ -86,19 +86,21 @@ class RebalancingGroups:
     def apply(self, place: Where, *, learns: bool = False) -> None:
         """Have one replica apply the present state."""
         handover = self.replica(place).handover
-        handover.place(self.growth, share_of(MAP, self.growth, place[0], handover.growth), learns=learns)
+        handover.place(self.rebalancing, share_of(MAP, self.rebalancing, place[0], handover.rebalancing), learns=learns)
         self._rest(place)
 
     def prepare(self, place: Where) -> None:
         """Have a replica prepare for a state in which the batch is sealed, as nodes do before they apply it."""
-        sealed = msgspec.structs.replace(self.growth, version=self.growth.version + 1, batch=len(MOVING), sealed=True)
+        sealed = msgspec.structs.replace(
+            self.rebalancing, version=self.rebalancing.version + 1, batch=len(MOVING), sealed=True
+        )
         handover = self.replica(place).handover
-        for _ in handover.leave(share_of(MAP, sealed, place[0], handover.growth)):
+        for _ in handover.leave(share_of(MAP, sealed, place[0], handover.rebalancing)):
             self._rest(place)
 
     def next(self, **changes: object) -> None:
         """Advance to another state, and send it to all replicas."""
-        self.tell(msgspec.structs.replace(self.growth, version=self.growth.version + 1, **changes))
+        self.tell(msgspec.structs.replace(self.rebalancing, version=self.rebalancing.version + 1, **changes))
 
     def seal(self) -> None:
         """Begin to move all buckets, and seal them."""
@@ -107,18 +109,18 @@ class RebalancingGroups:
 
     def arrive(self) -> None:
         """Let the new owners serve the batch."""
-        self.next(sealed=False, batch=0, moved=0 if self.growth.back else len(MOVING))
+        self.next(sealed=False, batch=0, moved=0 if self.rebalancing.back else len(MOVING))
 
     def turn(self) -> None:
         """Have buckets move in the other direction from here on."""
-        version = self.growth.version + 1
-        turns = (*self.growth.turns, (version, self.growth.moved))
-        self.next(back=not self.growth.back, turns=turns)
+        version = self.rebalancing.version + 1
+        turns = (*self.rebalancing.turns, (version, self.rebalancing.moved))
+        self.next(back=not self.rebalancing.back, turns=turns)
 
     def move(self, *to: Where) -> None:
         """Move all buckets; these replicas copy them, or all that are not away."""
         self.seal()
-        group = 0 if self.growth.back else 1
+        group = 0 if self.rebalancing.back else 1
         for place in to or [(group, number) for number in range(3) if (group, number) not in self.away]:
             self.copy(place)
         self.arrive()
@@ -174,7 +176,7 @@ class RebalancingGroups:
         if isinstance(message, AskBootIds):
             return self.replica(place).boot_ids()
         if isinstance(message, ApplyRebalancing):
-            assert message.growth == self.growth, "there is one growth at a time"
+            assert message.rebalancing == self.rebalancing, "there is one growth at a time"
             self.apply(place)
             return Pong()
         try:

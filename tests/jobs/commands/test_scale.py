@@ -71,7 +71,7 @@ def test_what_is_left_out_stays_as_it_is() -> None:
     topology = (
         Config().topology(cluster_id="", namespace="", epoch=0, addresses={}, secret="").admitting_cold(2, prefix)
     )
-    topology = topology.with_cold_growth(topology.moving_cold(2, prefix))
+    topology = topology.with_cold_rebalancing(topology.moving_cold(2, prefix))
     assert _goal(topology, None, ObjectPrefix(prefix.url)) == (2, prefix)
     assert _goal(topology, 3, None) == (3, prefix)
     assert _goal(topology, None, DISKS) == (1, None), "the way back"

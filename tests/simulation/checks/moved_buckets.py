@@ -18,14 +18,14 @@ from ..environment.disk import SimEngine
 
 def left_over(replica: Replica, engine: SimEngine) -> str:
     """Return what an idle replica wrongly keeps, "" if there is nothing."""
-    core, growth = replica.core, replica.handover.growth
-    if growth is None or replica.handover.has_moved_rows:
+    core, rebalancing = replica.core, replica.handover.rebalancing
+    if rebalancing is None or replica.handover.has_moved_rows:
         return ""
     engine.commit()
     if strange := {name[:1] for name in engine.peek_range(b"", b"\xff")} - set(TRAITS):
         return f"rows of kinds that the table lacks, so that no move or erasure sees them: {sorted(strange)}"
     rows = {kind: [name[1:] for name in engine.peek_range(kind, prefix_end(kind))] for kind in KINDS}
-    if growth.done and not replica.handover.missing:
+    if rebalancing.done and not replica.handover.missing:
         meta_rows = cast("MetaRows", getattr(core, "meta_rows", core))  # in release 0.9 the core has them
         for kind, names in (*rows.items(), (b"M", list(meta_rows.unsaved))):
             if any(bucket_of(name) not in core.owned for name in names):

@@ -30,8 +30,8 @@ def at_work(world: World, name: str) -> str:
     if found is None or found[0].maintenance.pending:
         return f"{name} is not at rest"
     kinds = [kind for kind in (b"A", b"C", b"J", b"S", b"U") if _rows(found[1], kind)]
-    growth = found[0].handover.growth
-    if (growth is None or growth.done) and _rows(found[1], b"T"):  # else it waits for the buckets of others
+    rebalancing = found[0].handover.rebalancing
+    if (rebalancing is None or rebalancing.done) and _rows(found[1], b"T"):  # else it waits for the buckets of others
         kinds.append(b"T")
     return f"{name} has rows {b''.join(kinds).decode()}" if kinds else ""
 

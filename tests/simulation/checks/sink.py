@@ -92,8 +92,8 @@ class SinkChecks:
         `source`: the previous name; copies from a peer do not come from a run.
         """
         told = self._told[node] = max(self._told.get(node, 0), self._on_disk(node))
-        growth, group = self._world.topology.cold_growth, self._world.nodes[node].group
-        is_removed = growth is not None and not growth.is_under_way and group not in growth.goal_groups
+        rebalancing, group = self._world.topology.cold_rebalancing, self._world.nodes[node].group
+        is_removed = rebalancing is not None and not rebalancing.is_under_way and group not in rebalancing.goal_groups
         if is_removed and path.name.endswith(_SUFFIX):
             self._report("removed groups are empty", f"{node} takes {path.name} after its group was removed")
         prefix = path.name.removesuffix(_SUFFIX).rpartition("-")[0]

@@ -162,14 +162,14 @@ BUGS = [
     Bug(
         "learner forgets a seal",
         "a replica that lost its data learns the state of the rebalancing before it copies",
-        [Edit("Rejoin.agree", "apply(boots.growth)", "pass")],
+        [Edit("Rejoin.agree", "apply(boots.rebalancing)", "pass")],
         plans="moves",
         schedule="test_a_replica_that_lost_its_data_has_its_peers_know_of_a_seal_before_it_copies_theirs",
     ),
     Bug(
         "copy from before a turn",
         "what was copied is copied again after the buckets have turned back",
-        [Edit("Handover.place", "if growth.turns[-1][0] <= self.version else set()", "")],
+        [Edit("Handover.place", "if rebalancing.turns[-1][0] <= self.version else set()", "")],
         plans="moves",
         schedule="test_what_was_copied_before_a_turn_is_copied_again",
     ),
@@ -191,7 +191,7 @@ BUGS = [
         "nothing is copied before the remains of an earlier stay are deleted",
         [Edit("Handover.wanted", " or self._cleanup", "")],
         plans="moves",
-        schedule="test_rows_of_an_earlier_growth_are_deleted_before_anything_is_copied_over_them",
+        schedule="test_rows_of_an_earlier_rebalancing_are_deleted_before_anything_is_copied_over_them",
     ),
     Bug(
         "copies vouch before the fsync",

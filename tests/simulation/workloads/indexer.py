@@ -47,7 +47,7 @@ class SimIndexer:
         table: Any = world.connect(self._boot, self._random).table(TABLE)
         while True:
             await asyncio.sleep(self._random.choice([0.002, 0.01, 0.01, 0.03, 0.03, 0.1, 0.4]))
-            before, growth = self._chosen(), table.store.view.routing.topology.growth
+            before, rebalancing = self._chosen(), table.store.view.routing.topology.rebalancing
             try:
                 page = await table.changes(cursor)
             except Unavailable as error:
@@ -67,7 +67,9 @@ class SimIndexer:
                 if version > chosen.get(owner, version):
                     world.report(GUARANTEE, f"version {version} of {owner} is told before it is chosen")
                 self._told[owner] = max(version, self._told.get(owner, 0))
-            is_still = growth == table.store.view.routing.topology.growth and (growth is None or growth.done)
+            is_still = rebalancing == table.store.view.routing.topology.rebalancing and (
+                rebalancing is None or rebalancing.done
+            )
             if is_still and not page.more and (lacking := self._lacking(before)):
                 world.report(GUARANTEE, lacking)
             cursor = page.cursor

@@ -202,9 +202,9 @@ class Jobs:
         """
 
         async def work(store: Any, random: Any, end: Callable[[], None]) -> None:
-            async def publish(growth: Rebalancing) -> None:
+            async def publish(rebalancing: Rebalancing) -> None:
                 await asyncio.sleep(random.uniform(0.0, 0.01))
-                self._world.publish(growth)
+                self._world.publish(rebalancing)
 
             settings = MoveSettings(first_batch=random.choice([8, 64, 64]), few=random.choice([0, 2]))
             if (shape := self._world.plan.shape).down_at_seal and name != "last mover":
@@ -215,8 +215,8 @@ class Jobs:
                     last, _ = await drive(read_rebalancing(store.view), store.transport)
                     before = [] if last is None or not last.sealed else [move_buckets(mover, store.transport, publish)]
                     # Like the actor that moves buckets: whoever has sealed this batch may be dead.
-                    growth, *_ = await asyncio.gather(drive(change(store.view, to), store.transport), *before)
-                    self._world.trace.note(name, f"begins {growth}")
+                    rebalancing, *_ = await asyncio.gather(drive(change(store.view, to), store.transport), *before)
+                    self._world.trace.note(name, f"begins {rebalancing}")
                 last = await move_buckets(mover, store.transport, publish)
                 self._world.trace.note(name, f"has moved {last}")
             except (Unavailable, InvalidRequest) as error:
@@ -227,13 +227,13 @@ class Jobs:
     def stand_in(self, name: str, killed_after_s: float = 0.0) -> None:
         """Finish the steps that dead movers leave unfinished, like the Router; die after some time."""
 
-        async def publish(growth: Rebalancing) -> None:
-            self._world.publish(growth)
+        async def publish(rebalancing: Rebalancing) -> None:
+            self._world.publish(rebalancing)
 
         async def work(store: Any, random: Any, _: Callable[[], None]) -> None:
             while True:
-                growth = self._world.topology.growth
-                if growth is not None and growth.is_under_way and not growth.paused:
+                rebalancing = self._world.topology.rebalancing
+                if rebalancing is not None and rebalancing.is_under_way and not rebalancing.paused:
                     try:
                         await finish_steps(Mover(store.view), store.transport, publish)
                     except (Unavailable, ProtocolError) as error:
@@ -248,12 +248,12 @@ class Jobs:
         self.start(name, lambda store, random, _: self._move_blocks(store, name, random), killed_after_s)
 
     async def _move_blocks(self, store: Any, name: str, random: Any) -> None:
-        growth = store.view.routing.topology.cold_growth
+        rebalancing = store.view.routing.topology.cold_rebalancing
         now_us, settings = self._world.wall_us(name), self._sink_settings(random)
         report = await drive(move_blocks(store.view, run=name, now_us=now_us, settings=settings), store.transport)
         self._world.trace.note(name, f"ends: {report}")
-        if report.is_done and growth is not None:
-            self._world.finish_cold(growth.version)
+        if report.is_done and rebalancing is not None:
+            self._world.finish_cold(rebalancing.version)
         self._world.checks.all_links()
 
     # ------------------------------------------------------------ object stores
@@ -277,10 +277,10 @@ class Jobs:
                 world.trace.note(name, f"gives up: {error}")
                 return
             world.change_cold(lambda _: world.topology.moving_cold(groups, prefix))
-            ordered = world.topology.cold_growth
+            ordered = world.topology.cold_rebalancing
             await until(lambda: store.view.routing.topology.epoch == world.topology.epoch)
             for number in range(MOVER_RUNS):
-                if ordered is None or not ordered.is_under_way or world.topology.cold_growth != ordered:
+                if ordered is None or not ordered.is_under_way or world.topology.cold_rebalancing != ordered:
                     return
                 await self._move_blocks(store, f"{name}-{number}", random)
                 await asyncio.sleep(world.checks.sinks.grace_s / 2)
@@ -397,9 +397,9 @@ class _DyingMover(Mover):
         self._left = number
         self._end = end
 
-    def announce(self, growth: Rebalancing) -> Script[None]:
+    def announce(self, rebalancing: Rebalancing) -> Script[None]:
         self._left -= 1
         if not self._left:
             self._end()
             yield Sleep(0.0)  # does not return
-        yield from super().announce(growth)
+        yield from super().announce(rebalancing)

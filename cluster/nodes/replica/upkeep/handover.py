@@ -92,7 +92,7 @@ class Placement(msgspec.Struct, array_like=True, frozen=True):
     left this group.
     """
 
-    growth: Rebalancing
+    rebalancing: Rebalancing
     ready: list[int] = []
     missing: list[int] = []
     since: int = 0
@@ -150,12 +150,12 @@ class Handover:
     @property
     def version(self) -> int:
         """Placement version: that of the last applied state of the rebalancing, 0 for none."""
-        return 0 if self.placement is None else self.placement.growth.version
+        return 0 if self.placement is None else self.placement.rebalancing.version
 
     @property
-    def growth(self) -> Rebalancing | None:
+    def rebalancing(self) -> Rebalancing | None:
         """The last applied state of the rebalancing."""
-        return None if self.placement is None else self.placement.growth
+        return None if self.placement is None else self.placement.rebalancing
 
     @property
     def since(self) -> int:
@@ -170,7 +170,7 @@ class Handover:
     # ---- the steps
 
     def resume(self, share: GroupShare) -> None:
-        """Restore the placement that an earlier boot has applied. `share`: computed from `stored_growth`."""
+        """Restore the placement that an earlier boot has applied. `share`: computed from `stored_rebalancing`."""
         row = self._core.engine.get(PLACEMENT_KEY)
         if row is not None:
             self.placement = _decoder.decode(row)
@@ -196,7 +196,7 @@ class Handover:
             yield
         self._left = _Departure(served, leaving)
 
-    def place(self, growth: Rebalancing, share: GroupShare, *, learns: bool = False) -> int:
+    def place(self, rebalancing: Rebalancing, share: GroupShare, *, learns: bool = False) -> int:
         """Apply a state of the rebalancing, unless a later one is known.
 
         Return the engine batch that must be durable before this is confirmed.
@@ -205,21 +205,21 @@ class Handover:
         after that copy had started can't depend on the lost votes, so they are copied from the other group.
         """
         core, known = self._core, self.placement
-        if growth.version <= self.version:
+        if rebalancing.version <= self.version:
             return self.placement_batch
-        before = known or Placement(growth)
+        before = known or Placement(rebalancing)
         owned = core.owned
         served = owned - share.moved  # data of a bucket that moved away and back is stale
         missing = BucketSet.of(before.missing, core.buckets) & share.owned
         arriving = share.owned - served - missing
         if not learns or core.engine.get(LEARNING_KEY) is not None:
             # A copy is stale if the rebalancing has changed direction since: the buckets may have moved again.
-            ready = set(before.ready) if growth.turns[-1][0] <= self.version else set()
+            ready = set(before.ready) if rebalancing.turns[-1][0] <= self.version else set()
             missing |= arriving - ready
-        since = before.since if growth.is_first or not arriving else growth.version
-        lost, absent = self._unknown(before, growth, share, learns=learns)
+        since = before.since if rebalancing.is_first or not arriving else rebalancing.version
+        lost, absent = self._unknown(before, rebalancing, share, learns=learns)
         self._close(owned - (served & share.owned))
-        self._keep(Placement(growth, [], sorted(missing), since, lost, absent))
+        self._keep(Placement(rebalancing, [], sorted(missing), since, lost, absent))
         self._serve(share, missing)
         self._behind = -1
         if arriving - missing:
@@ -231,15 +231,15 @@ class Handover:
 
     @staticmethod
     def _unknown(
-        before: Placement, growth: Rebalancing, share: GroupShare, *, learns: bool
+        before: Placement, rebalancing: Rebalancing, share: GroupShare, *, learns: bool
     ) -> tuple[list[int], list[int]]:
         """Return the `lost` and the `absent` buckets among those that have left this group."""
-        if growth.done:
+        if rebalancing.done:
             return [], []
         if learns:
             return sorted(share.gone), []
         lost, absent = set(before.lost), {*before.absent, *before.missing}
-        if not growth.continues(before.growth):
+        if not rebalancing.continues(before.rebalancing):
             lost, absent = set(), set()
         absent |= share.again  # it was down during their last tenure
         return sorted((lost - absent) & share.gone), sorted(absent & share.gone)
@@ -260,7 +260,7 @@ class Handover:
             if bucket_of(timeline.key) not in core.coming:
                 self._catch_up.abandon(timeline)
                 core.timelines.evict(timeline)
-        is_over = self.placement is not None and self.placement.growth.done and not missing
+        is_over = self.placement is not None and self.placement.rebalancing.done and not missing
         core.versions.serve(None if is_over else core.owned)
         core.timelines.served.index_by_bucket(not is_over)
 
@@ -419,7 +419,7 @@ class Handover:
     @property
     def is_sealed(self) -> bool:
         """Whether the old groups have stopped serving the batch."""
-        return self.placement is not None and self.placement.growth.sealed
+        return self.placement is not None and self.placement.rebalancing.sealed
 
     def holds_none_of(self, buckets: Iterable[int]) -> bool:
         """Return whether this replica has no timeline in these buckets, which it is about to copy."""
@@ -545,9 +545,9 @@ class Handover:
         `opens`: timelines whose open entry was adopted from the old group.
         """
         placement = self.placement
-        if placement is None or placement.growth.version != version:
+        if placement is None or placement.rebalancing.version != version:
             raise Unavailable("the rebalancing has advanced meanwhile")
-        if not placement.growth.is_first:
+        if not placement.rebalancing.is_first:
             self._forget_opens(buckets, opens)
         missing = set(placement.missing)
         ready = sorted({*placement.ready, *(buckets - missing)})
@@ -571,6 +571,6 @@ class Handover:
         return self._cleanup.delete()
 
 
-def stored_growth(row: bytes | None) -> Rebalancing | None:
+def stored_rebalancing(row: bytes | None) -> Rebalancing | None:
     """Return the state of the rebalancing in the row `PLACEMENT_KEY`, None without one."""
-    return None if row is None else _decoder.decode(row).growth
+    return None if row is None else _decoder.decode(row).rebalancing

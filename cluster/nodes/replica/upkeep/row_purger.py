@@ -77,9 +77,13 @@ class RowPurger:
     def _purge(self, ticket: int) -> Iterator[bool]:
         """Yields True after each slice, and False while it waits."""
         handover, version = self._handover, self._handover.version
-        growth, queue = handover.growth, self._core.trim_queue
+        rebalancing, queue = handover.rebalancing, self._core.trim_queue
         states = queue.unclean_states  # such a state ends a visit and may add hidden rows: then start over
-        if self._core.quarantine.has_timelines or (growth is not None and not growth.done) or handover.missing:
+        if (
+            self._core.quarantine.has_timelines
+            or (rebalancing is not None and not rebalancing.done)
+            or handover.missing
+        ):
             return
         self._old_entries.hurry()
         yield from self._wait_for_visits()

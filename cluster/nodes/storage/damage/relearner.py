@@ -257,7 +257,7 @@ def _work_done(replica: Replica) -> int:
 def _moving(replica: Replica) -> list[KeyRange]:
     """Return the buckets that a rebalancing may need as they are here: they have left, or are copied and ready."""
     core, placement = replica.core, replica.handover.placement
-    if placement is None or placement.growth.done:
+    if placement is None or placement.rebalancing.done:
         return []
     ready = set(placement.ready)
     hit = {bucket for keys in replica.relearning.lost.items for bucket in buckets_in(keys, core.buckets)}

@@ -89,7 +89,7 @@ class Rejoiner:
             if self._file_copy is None or (copy := await self._file_copy.run(progress, make_room)) is None:
                 return incarnation
             incarnation, boot_ids = await self._free_incarnation(progress)  # hours may have passed
-            states = [answer.growth for answer in boot_ids if answer.growth is not None]
+            states = [answer.rebalancing for answer in boot_ids if answer.rebalancing is not None]
             if copy.placed == max([state.version for state in states], default=0):
                 break
             await asyncio.sleep(retry_s)  # buckets have begun to move; the donor may not know it yet

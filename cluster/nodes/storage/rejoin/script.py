@@ -170,9 +170,9 @@ class Rejoin:
         copy = self._step(lambda replica: replica.learning.copy)
         while not self._step(lambda replica: replica.learning.has_begun):
             for boots in (yield from ask_boot_ids(self._nodes, self.progress)):
-                if boots.growth is not None:
-                    apply(boots.growth)
-            rebalancing = self._step(lambda replica: replica.handover.growth)
+                if boots.rebalancing is not None:
+                    apply(boots.rebalancing)
+            rebalancing = self._step(lambda replica: replica.handover.rebalancing)
             if copy is not None and copy.placed != (0 if rebalancing is None else rebalancing.version):
                 return False
             answers = []
@@ -182,7 +182,7 @@ class Rejoin:
             if None in answers or not (yield from self._has_donor(rebalancing)):
                 yield Sleep(RETRY_S)
                 continue
-            self._step(lambda replica, known=rebalancing: replica.handover.growth != known or replica.learning.begin())  # type: ignore[misc]
+            self._step(lambda one, known=rebalancing: one.handover.rebalancing != known or one.learning.begin())  # type: ignore[misc]
         return True
 
     def _has_donor(self, rebalancing: Rebalancing | None) -> Script[bool]:

@@ -347,8 +347,8 @@ class _RestoreRun:
         topology, manifest = self.view.routing.topology, self.manifest
         if not ERASURE_IDS.is_open(topology.cluster_version):
             raise InvalidRequest("restore to a new cluster or store, or run `timetier upgrade --finish` first")
-        _require_no_rebalancing(topology.growth)
-        if topology.cold_growth is not None and topology.cold_growth.is_under_way:
+        _require_no_rebalancing(topology.rebalancing)
+        if topology.cold_rebalancing is not None and topology.cold_rebalancing.is_under_way:
             raise InvalidRequest(
                 f"the cluster is changing {topology.cold_change}: restore the backup when that is done"
             )
@@ -372,8 +372,8 @@ class _RestoreRun:
                 "with `timetier restore --abandon`"
             )
         if not any(reported.restore for reported in facts.values()):
-            growth, _ = await drive(read_rebalancing(self.view), self.transport)  # the topology may be late
-            _require_no_rebalancing(growth)
+            rebalancing, _ = await drive(read_rebalancing(self.view), self.transport)  # the topology may be late
+            _require_no_rebalancing(rebalancing)
             for node, reported in facts.items():
                 if not reported.empty:
                     before = " (this restore ran here before, and has ended)" if reported.begun == self.restore else ""
@@ -522,10 +522,10 @@ class _RestoreRun:
         self.known_version = max(self.known_version, restored.highest_version)
 
 
-def _require_no_rebalancing(growth: Rebalancing | None) -> None:
+def _require_no_rebalancing(rebalancing: Rebalancing | None) -> None:
     """Raise InvalidRequest while buckets move between storage groups."""
-    if growth is not None and growth.is_under_way:
+    if rebalancing is not None and rebalancing.is_under_way:
         raise InvalidRequest(
-            f"the number of storage groups is changing between {growth.low} and {growth.high}: restore the backup when "
+            f"the number of storage groups is changing between {rebalancing.low} and {rebalancing.high}: restore the backup when "
             "that is done; `timetier scale status` shows the progress"
         )

@@ -97,13 +97,15 @@ def _lone_replicas(routing: Routing, replicas: Mapping[str, Survivor], reasons: 
         return []
     sources = routing.storage_owners(0, topology.buckets).copy()
     is_lone = is_broken[sources]
-    if states := [one for one in (topology.growth, *(replica.growth for replica in replicas.values())) if one]:
-        growth = max(states, key=lambda state: state.version)
-        published, sources = sources, owners_during(static_map, growth).copy()
+    if states := [
+        one for one in (topology.rebalancing, *(replica.rebalancing for replica in replicas.values())) if one
+    ]:
+        rebalancing = max(states, key=lambda state: state.version)
+        published, sources = sources, owners_during(static_map, rebalancing).copy()
         is_lone = is_broken[sources] | (sources != published)
-        if growth.sealed:
-            is_lone[moving_buckets(static_map, growth.low, growth.high)[growth.span]] = True
-        low, high = static_map.owners(growth.low), static_map.owners(growth.high)
+        if rebalancing.sealed:
+            is_lone[moving_buckets(static_map, rebalancing.low, rebalancing.high)[rebalancing.span]] = True
+        low, high = static_map.owners(rebalancing.low), static_map.owners(rebalancing.high)
         for group, node in enumerate(best):
             # The former group keeps a bucket's rows until all replicas of the new one have copied them.
             for bucket in replicas[node].missing if node and is_broken[group] else ():

@@ -68,10 +68,12 @@ class StoredState(msgspec.Struct):
     restoring: Restoring | None = None
     ray_session: str = ""  # the Ray session in which `secret` and `addresses` are valid
     storage_groups: int | None = None  # as set by `timetier scale`; None: as configured
-    growth: Rebalancing | None = None  # the latest rebalancing of storage groups
-    former: Rebalancing | None = None  # the previous rebalancing, kept until `growth` is under way
+    # the latest rebalancing of storage groups
+    rebalancing: Rebalancing | None = msgspec.field(default=None, name="growth")
+    former: Rebalancing | None = None  # the previous rebalancing, kept until `rebalancing` is under way
     cold_groups: int | None = None  # as set by `timetier scale`; None: as configured
-    cold_growth: ColdRebalancing | None = None  # the latest rebalancing of cold groups
+    # the latest rebalancing of cold groups
+    cold_rebalancing: ColdRebalancing | None = msgspec.field(default=None, name="cold_growth")
     format: int = FIRST_FORMAT
     tables: dict[str, PolicyOverride] = {}  # policies that replace the configured ones
     ballot: Ballot = (0, 0)  # of the last copy that this state includes

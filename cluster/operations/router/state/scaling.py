@@ -98,7 +98,7 @@ class Scaling:
         ConfigError if the machines have no room for the groups.
         """
         data = self._store.data
-        known, present = data.growth, self._store.topology().storage_groups
+        known, present = data.rebalancing, self._store.topology().storage_groups
         former, owning = known, present  # the last finished change, and the number of groups that own buckets
         if known is not None and not known.done:
             if known.is_under_way and count > known.high:
@@ -116,28 +116,33 @@ class Scaling:
             version = 0 if former is None else former.version
             prepared = Rebalancing(version, owning, wanted, turns=((version + 1, 0),))
             data.places = {**data.places, **places}
-            data.growth, data.former = (prepared, former) if wanted > owning else (former, None)
+            data.rebalancing, data.former = (prepared, former) if wanted > owning else (former, None)
             data.storage_groups = wanted
             self._change_groups()
         return places
 
-    def is_progress(self, growth: Rebalancing) -> bool:
-        """Return whether `growth` only reports progress. That needs no majority: the storage nodes record it too."""
-        known = self._store.data.growth
-        if known is None or not known.is_under_way or growth.done:
-            return False
-        return (growth.turns, growth.paused) == (known.turns, known.paused)
+    def is_progress(self, rebalancing: Rebalancing) -> bool:
+        """Return whether `rebalancing` only reports progress.
 
-    def publish_growth(self, growth: Rebalancing) -> bool:
+        That needs no majority: the storage nodes record it too.
+        """
+        known = self._store.data.rebalancing
+        if known is None or not known.is_under_way or rebalancing.done:
+            return False
+        return (rebalancing.turns, rebalancing.paused) == (known.turns, known.paused)
+
+    def publish_rebalancing(self, rebalancing: Rebalancing) -> bool:
         """Record a state of the rebalancing, unless a later one is known. Return whether it has changed.
 
         At the end, groups that have lost all their buckets no longer belong to the cluster.
         """
-        known = self._store.data.growth
-        if known is not None and growth.version <= known.version:
+        known = self._store.data.rebalancing
+        if known is not None and rebalancing.version <= known.version:
             return False
-        self._store.data.growth, self._store.data.former = growth, None
-        self._store.data.storage_groups = growth.low if growth.done and not growth.moved else growth.high
+        self._store.data.rebalancing, self._store.data.former = rebalancing, None
+        self._store.data.storage_groups = (
+            rebalancing.low if rebalancing.done and not rebalancing.moved else rebalancing.high
+        )
         self._change_groups()
         return True
 
@@ -184,19 +189,19 @@ class Scaling:
 
         `to`: computes it from the previous state. Raises InvalidRequest.
         """
-        growth = to(self._store.data.cold_growth)
-        self._set_cold(self._store.topology().with_cold_growth(growth))
-        return growth
+        rebalancing = to(self._store.data.cold_rebalancing)
+        self._set_cold(self._store.topology().with_cold_rebalancing(rebalancing))
+        return rebalancing
 
     def finish_cold(self, version: int) -> bool:
         """Record that this version of the cold rebalancing is complete. Return False if there is a later version.
 
         Groups that are empty no longer belong to the cluster.
         """
-        growth = self._store.data.cold_growth
-        if growth is None or growth.version != version:
+        rebalancing = self._store.data.cold_rebalancing
+        if rebalancing is None or rebalancing.version != version:
             return False
-        self._set_cold(self._store.topology().with_cold_growth(finished(growth)))
+        self._set_cold(self._store.topology().with_cold_rebalancing(finished(rebalancing)))
         return True
 
     def _set_cold(self, shape: Topology) -> None:
@@ -205,14 +210,14 @@ class Scaling:
             # These places name only a zone. A later node with the same name and with disks also needs a machine.
             gone = object_store_nodes(old) - object_store_nodes(shape)
             state.places = {node: place for node, place in state.places.items() if node not in gone}
-            state.cold_growth, state.cold_groups = shape.cold_growth, shape.cold_groups
+            state.cold_rebalancing, state.cold_groups = shape.cold_rebalancing, shape.cold_groups
             state.cold_placements = shape.cold_placements
             self._change_groups()
 
     def _change_groups(self) -> None:
         """Save changed numbers of groups. Nodes that are removed may start with new folders if they are added again."""
         data = self._store.data
-        is_first = data.growth is None and data.cold_growth is None
+        is_first = data.rebalancing is None and data.cold_rebalancing is None
         data.format = FORMAT if data.cold_placements else FIRST_FORMAT if is_first else SCALED_FORMAT
         nodes = frozenset(self._store.topology().node_names())
         data.folders = {name: state for name, state in data.folders.items() if name in nodes}

@@ -205,5 +205,5 @@ class Settings:
 
     def _goal(self, present: int) -> int:
         """Return the number of storage groups at the end of a change, or `present` if there is none."""
-        growth = self._store.data.growth
-        return present if growth is None or growth.done else growth.goal
+        rebalancing = self._store.data.rebalancing
+        return present if rebalancing is None or rebalancing.done else rebalancing.goal

@@ -67,9 +67,9 @@ class StateStore:
         return msgspec.structs.replace(
             state.changes.publish(apply_to(shape, state.tables), self.config),
             storage_groups=state.storage_groups or shape.storage_groups,
-            growth=state.growth,
+            rebalancing=state.rebalancing,
             cold_groups=state.cold_groups or shape.cold_groups,
-            cold_growth=state.cold_growth,
+            cold_rebalancing=state.cold_rebalancing,
             cold_placements=state.cold_placements,
             format=state.format,
             cluster_version=state.cluster_version,
@@ -195,8 +195,12 @@ def _merged(base: StoredState, own: StoredState, other: StoredState) -> StoredSt
     gone = base.addresses.keys() - own.addresses.keys()
     merged.addresses = {name: address for name, address in other.addresses.items() if name not in gone}
     merged.addresses |= {name: one for name, one in own.addresses.items() if base.addresses.get(name) != one}
-    if other.growth is not None and merged.growth is not None and other.growth.version > merged.growth.version:
-        merged.growth = other.growth
+    if (
+        other.rebalancing is not None
+        and merged.rebalancing is not None
+        and other.rebalancing.version > merged.rebalancing.version
+    ):
+        merged.rebalancing = other.rebalancing
     # An epoch identifies one topology. If both sides have changed theirs, the result needs a new epoch.
     merged.epoch = max(own.epoch, other.epoch) + (base.epoch not in (own.epoch, other.epoch))
     return merged

@@ -65,11 +65,11 @@ def search_chunks(run: SinkRun, *, purge: bool, has_no_blocks: bool) -> Script[N
     if run.epoch.record.chunk_search < step and run.absent:
         raise Unavailable(run.absent[min(run.absent)])
     if run.epoch.record.chunk_search < ROWS:
-        growth = run.view.routing.topology.growth
-        if growth is not None and not growth.done:
+        rebalancing = run.view.routing.topology.rebalancing
+        if rebalancing is not None and not rebalancing.done:
             raise BucketsMoving(_MOVING)
         for group in range(run.view.routing.topology.storage_groups):
-            yield from _search_rows(run, group, 0 if growth is None else growth.version)
+            yield from _search_rows(run, group, 0 if rebalancing is None else rebalancing.version)
         yield from run.epoch.write(chunk_search=BLOCKS if has_no_blocks else ROWS)
     if run.epoch.record.chunk_search < step:
         total = run.view.routing.topology.buckets

@@ -142,7 +142,7 @@ def publish(tiers: BlockingTiers, topology: Topology) -> None:
 
     async def change() -> None:
         cluster = tiers.tiers.storage
-        names = ("cold_groups", "cold_growth", "cold_placements")
+        names = ("cold_groups", "cold_rebalancing", "cold_placements")
         cluster.change_topology(**{name: getattr(topology, name) for name in names})
         await cluster.start_cold_nodes()
         await cluster.stop_nodes(*(cluster.nodes.keys() - topology.node_names()))
@@ -160,7 +160,7 @@ def test_rows_stay_the_same_during_a_move_from_disks_and_while_the_sink_replaces
         written = sunk(tiers, range(30))
         from_disks = taken(tiers, objects)[0]
         publish(tiers, cluster.topology.admitting_cold(1, PREFIX))
-        publish(tiers, cluster.topology.with_cold_growth(cluster.topology.moving_cold(1, PREFIX)))
+        publish(tiers, cluster.topology.with_cold_rebalancing(cluster.topology.moving_cold(1, PREFIX)))
         written |= sunk(tiers, range(25, 50), b"again")
         dataset, data, source = taken(tiers, objects)
         assert {block.cold_group == 1 for one in data.fragments for block in one.blocks()} == {False, True}
@@ -171,8 +171,8 @@ def test_rows_stay_the_same_during_a_move_from_disks_and_while_the_sink_replaces
         assert not tiers.thread.run(drive(script, cluster.client)).errors
         for _ in range(3):
             tiers.sink()
-        assert cluster.topology.cold_growth is not None and not tiers.tiers.files()
-        publish(tiers, cluster.topology.with_cold_growth(finished(cluster.topology.cold_growth)))
+        assert cluster.topology.cold_rebalancing is not None and not tiers.tiers.files()
+        publish(tiers, cluster.topology.with_cold_rebalancing(finished(cluster.topology.cold_rebalancing)))
         with pytest.raises(Unavailable, match="create it again"):
             from_disks.to_table()
 
@@ -205,13 +205,13 @@ def test_a_scan_of_the_whole_table_goes_on_when_its_blocks_have_moved(
         batches = scan.batches(whole_table.Selection())
         read = [next(batches)]
         publish(tiers, cluster.topology.admitting_cold(1, PREFIX))
-        publish(tiers, cluster.topology.with_cold_growth(cluster.topology.moving_cold(1, PREFIX)))
+        publish(tiers, cluster.topology.with_cold_rebalancing(cluster.topology.moving_cold(1, PREFIX)))
         script = move_blocks(tiers.tiers.view, run="move-1", now_us=NOW_US, settings=SMALL_BLOCKS)
         assert not tiers.thread.run(drive(script, cluster.client)).errors
         for _ in range(3):
             tiers.sink(before=0)
-        assert cluster.topology.cold_growth is not None and not tiers.tiers.files()
-        publish(tiers, cluster.topology.with_cold_growth(finished(cluster.topology.cold_growth)))
+        assert cluster.topology.cold_rebalancing is not None and not tiers.tiers.files()
+        publish(tiers, cluster.topology.with_cold_rebalancing(finished(cluster.topology.cold_rebalancing)))
         read += batches
         assert sum(map(len, read)) == len(written) and rows_of(ds.dataset(read)) == written
 

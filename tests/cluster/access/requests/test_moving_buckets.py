@@ -78,8 +78,8 @@ def test_no_call_fails_while_its_bucket_moves(tmp_path: Path) -> None:
 def test_only_calls_to_a_sealed_batch_wait_and_those_that_time_out_write_nothing(tmp_path: Path) -> None:
     async def body() -> None:
         async with RebalancingCluster(tmp_path) as cluster:
-            growth = await cluster.move(2, batches=0, stop_sealed=True)
-            batch = cluster.moving()[growth.span]
+            rebalancing = await cluster.move(2, batches=0, stop_sealed=True)
+            batch = cluster.moving()[rebalancing.span]
             names = [cluster.key("t", b"owner-%d" % number) for number in range(1_000)]
             sealed = next(name for name in names if bucket_of(name) in batch)
             other = next(name for name in names if bucket_of(name) not in batch)

@@ -22,8 +22,10 @@ def test_changes_and_lists_go_on_while_a_new_group_starts(tmp_path: Path) -> Non
         async with ThreeTiers(tmp_path, topology(buckets=128)) as tiers:
             store, table, first = tiers.store, tiers.table, tiers.storage.topology
             cursor = (await table.changes()).cursor
-            growth = Rebalancing(0, 1, 2)
-            store.view.update(msgspec.structs.replace(first, epoch=first.epoch + 1, storage_groups=2, growth=growth))
+            rebalancing = Rebalancing(0, 1, 2)
+            store.view.update(
+                msgspec.structs.replace(first, epoch=first.epoch + 1, storage_groups=2, rebalancing=rebalancing)
+            )
             await table.put("alice", NOW_US, b"hello")
             page = await table.changes(cursor)
             assert page.changed == [("alice", 1)] and not page.restart
@@ -41,8 +43,8 @@ def test_the_sink_and_surveys_need_a_new_group_only_once_buckets_move(tmp_path: 
         view, first = cluster.store.view, cluster.topology
 
         def grow(version: int) -> None:
-            epoch, growth = first.epoch + 1 + version, Rebalancing(version, 1, 2)
-            view.update(msgspec.structs.replace(first, epoch=epoch, storage_groups=2, growth=growth))
+            epoch, rebalancing = first.epoch + 1 + version, Rebalancing(version, 1, 2)
+            view.update(msgspec.structs.replace(first, epoch=epoch, storage_groups=2, rebalancing=rebalancing))
 
         await cluster.table.put("alice", NOW_US, b"hello")
         grow(0)

@@ -63,7 +63,7 @@ def test_an_erasure_that_has_begun_never_fails_as_if_it_had_not(tmp_path, monkey
 def test_a_table_whose_only_bucket_is_being_handed_over_is_found(tmp_path, replicas):
     async def steps(cluster):
         await cluster.begin_move()
-        mover, before = Mover(cluster.store.view), cluster.topology.growth
+        mover, before = Mover(cluster.store.view), cluster.topology.rebalancing
         bucket = moving_buckets(cluster.store.view.routing.static_map, before.low, before.high)[before.moved]
         owner = next(b"%d" % n for n in count() if bucket_of(timeline_key(b"lonely", b"%d" % n, 256)) == bucket)
         await cluster.store.table("lonely").put(owner, 1, b"x")
@@ -78,7 +78,7 @@ def test_a_table_whose_only_bucket_is_being_handed_over_is_found(tmp_path, repli
             state = await advance(state)
         erasing = asyncio.create_task(cluster.store.erase_owner(owner))
         await asyncio.sleep(1)
-        cluster.change_topology(growth=await advance(state))
+        cluster.change_topology(rebalancing=await advance(state))
         assert await erasing == {"lonely": 1}
 
     play(tmp_path, steps, storage_groups=2, storage_replicas=replicas)

@@ -310,7 +310,7 @@ async def test_a_leaving_group_takes_no_file(node: Node, store: MemoryObjects) -
     last = asyncio.create_task(node.call(pieces()[-1]))
     await asyncio.sleep(0.01)
     admitted = TOPOLOGY.admitting_cold(1, None)
-    node.service.update(admitted.with_cold_growth(admitted.moving_cold(1, None)))
+    node.service.update(admitted.with_cold_rebalancing(admitted.moving_cold(1, None)))
     assert (await node.call(AskDisks())).states == bytes([DISK_LEAVES])
     with pytest.raises(Unavailable, match="accepts no new files"):
         await last

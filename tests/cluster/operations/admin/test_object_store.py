@@ -357,7 +357,7 @@ def test_both_kinds_are_shown_during_a_move(tmp_path: Path) -> None:
         cluster = tiers.storage
         assert await check_files(tiers.store) is None
         admitted = cluster.topology.admitting_cold(1, PREFIX)
-        cluster.topology = admitted.with_cold_growth(admitted.moving_cold(1, PREFIX))
+        cluster.topology = admitted.with_cold_rebalancing(admitted.moving_cold(1, PREFIX))
         cluster.change_topology()
         await cluster.start_cold_nodes()
         tiers.store.view.update(cluster.topology)

@@ -265,8 +265,8 @@ def test_buckets_that_stay_sealed_come_from_their_old_group(tmp_path: Path, way:
             if way == "back":
                 await cluster.move(2)
             await asyncio.gather(*(cluster.put(key, {item_key(at): b"v"}) for at, key in enumerate(keys)))
-            growth = await cluster.move(2 if way == "out" else 1, batches=0, stop_sealed=True)
-            assert growth.sealed and {*map(bucket_of, keys)} & {*cluster.moving()[growth.span]}
+            rebalancing = await cluster.move(2 if way == "out" else 1, batches=0, stop_sealed=True)
+            assert rebalancing.sealed and {*map(bucket_of, keys)} & {*cluster.moving()[rebalancing.span]}
             found, report = await back_up(cluster)
             assert (found, report.cuts_lost) == (list(range(len(keys))), [])
 

@@ -193,7 +193,7 @@ def test_a_cold_group_that_takes_no_files_gets_none(tmp_path: Path) -> None:
             expected = await old.pages(timelines)
         assert {file.group for file in read_cold_files(target, find_backup(target, None))} == {0, 1}
         async with ScriptedCluster(tmp_path / "b", name="b", cold_groups=2) as new:
-            new.change_topology(cold_growth=ColdRebalancing(1, first=2, before=1, goal=1))
+            new.change_topology(cold_rebalancing=ColdRebalancing(1, first=2, before=1, goal=1))
             new.view.update(new.topology)
             await restore(new, target)
             await expect_whole(new, expected)

@@ -131,10 +131,10 @@ def test_changes_of_the_topology_but_not_the_steps_of_a_move() -> None:
         small_topology(),
         small_topology(addresses=at(1)),
         small_topology(addresses=at(2), cache_nodes=1),
-        small_topology(cache_nodes=1, growth=Rebalancing(1, 1, 2)),
-        small_topology(cache_nodes=1, growth=Rebalancing(2, 1, 2, moved=5)),
-        small_topology(cache_nodes=1, growth=Rebalancing(3, 1, 2, paused=True)),
-        small_topology(cache_nodes=1, cold_growth=ColdRebalancing(1, 1, 2, 2)),
+        small_topology(cache_nodes=1, rebalancing=Rebalancing(1, 1, 2)),
+        small_topology(cache_nodes=1, rebalancing=Rebalancing(2, 1, 2, moved=5)),
+        small_topology(cache_nodes=1, rebalancing=Rebalancing(3, 1, 2, paused=True)),
+        small_topology(cache_nodes=1, cold_rebalancing=ColdRebalancing(1, 1, 2, 2)),
     ]
     assert [line for lines in map(topology_changes, topologies, topologies[1:]) for line in lines] == [
         "cold-0-0 has joined at h:1",

@@ -35,9 +35,9 @@ def begin(state: RouterState, groups: int, prefix: ObjectPrefix | None) -> None:
 
 
 def finish(state: RouterState) -> tuple[ColdPlacement, ...]:
-    growth = state.topology().cold_growth
-    assert growth is not None
-    assert state.scaling.finish_cold(growth.version)
+    rebalancing = state.topology().cold_rebalancing
+    assert rebalancing is not None
+    assert state.scaling.finish_cold(rebalancing.version)
     return state.topology().placements
 
 
@@ -83,7 +83,7 @@ def test_back_on_disks_the_cluster_is_as_it_was_created(is_turned_back: bool, tm
     assert state.topology().cold_change == "from s3://history/a to disks"
     finish(state)
     back = state.topology()
-    assert (back.cold_groups, back.cold_growth, back.cold_placements, back.format) == (1, None, (), FIRST_FORMAT)
+    assert (back.cold_groups, back.cold_rebalancing, back.cold_placements, back.format) == (1, None, (), FIRST_FORMAT)
     move(state, 2, None)
     assert (state.topology().cold_placements, state.topology().format) == ((), SCALED_FORMAT)
 

@@ -70,8 +70,8 @@ def test_an_admitted_group_owns_nothing_until_buckets_move(state: RouterState, t
     assert state.scaling.admit_storage_groups(2, []) == {}
     topology = state.topology()
     assert (topology.storage_groups, topology.epoch) == (2, epoch + 1)
-    assert topology.growth is not None
-    assert not topology.growth.is_under_way
+    assert topology.rebalancing is not None
+    assert not topology.rebalancing.is_under_way
     assert len(Routing(topology).buckets_of_storage_group(1)) == 0
     assert state.nodes.register(Address("storage-1-0", host="h", unix_path="/x"))
     assert state.nodes.may_format("storage-1-2")
@@ -96,8 +96,8 @@ def test_groups_without_any_bucket_can_be_replaced_or_taken_back(
     present = 1
     if grew_before:
         state.scaling.admit_storage_groups(2, [])
-        for growth in growing():
-            state.scaling.publish_growth(growth)
+        for rebalancing in growing():
+            state.scaling.publish_rebalancing(rebalancing)
         present = 2
     before = state.topology()
     for count in (present + 1, present + 3, present + 2):
@@ -105,12 +105,12 @@ def test_groups_without_any_bucket_can_be_replaced_or_taken_back(
         state = open_state(tmp_path)
         topology = state.topology()
         assert topology.storage_groups == count
-        assert topology.growth is not None
-        assert (topology.growth.low, topology.growth.high) == (present, count)
+        assert topology.rebalancing is not None
+        assert (topology.rebalancing.low, topology.rebalancing.high) == (present, count)
         assert len(Routing(topology).buckets_of_storage_group(1)) == MOVING * grew_before
     state.scaling.admit_storage_groups(1, [])
     after = open_state(tmp_path).topology()
-    assert (after.storage_groups, after.growth) == (before.storage_groups, before.growth)
+    assert (after.storage_groups, after.rebalancing) == (before.storage_groups, before.rebalancing)
 
 
 def test_a_number_of_groups_that_cannot_be_is_refused(state: RouterState) -> None:
@@ -123,10 +123,10 @@ def test_a_number_of_groups_that_cannot_be_is_refused(state: RouterState) -> Non
 
 def test_no_group_is_added_beyond_those_of_a_change_that_lasts(state: RouterState) -> None:
     state.scaling.admit_storage_groups(2, [])
-    state.scaling.publish_growth(growing()[1])
+    state.scaling.publish_rebalancing(growing()[1])
     with pytest.raises(InvalidRequest, match="between 1 and 2 storage groups"):
         state.scaling.admit_storage_groups(3, [])
-    state.scaling.publish_growth(growing()[-1])
+    state.scaling.publish_rebalancing(growing()[-1])
     state.scaling.admit_storage_groups(3, [])
     topology = state.topology()
     assert topology.storage_groups == 3
@@ -143,23 +143,23 @@ def test_the_latest_published_state_counts_in_any_order(tmp_path: Path, order: t
     latest = -1
     for number in order:
         epoch = state.epoch
-        assert state.scaling.publish_growth(states[number]) == (number > latest)
+        assert state.scaling.publish_rebalancing(states[number]) == (number > latest)
         assert state.epoch == epoch + (number > latest)
         latest = max(latest, number)
-        assert state.topology().growth == states[latest]
-    assert open_state(tmp_path).topology().growth == states[-1]
+        assert state.topology().rebalancing == states[latest]
+    assert open_state(tmp_path).topology().rebalancing == states[-1]
 
 
 def test_the_end_of_a_shrink_removes_the_emptied_group_and_its_addresses(state: RouterState, tmp_path: Path) -> None:
     state.scaling.admit_storage_groups(2, [])
-    for growth in growing():
-        state.scaling.publish_growth(growth)
+    for rebalancing in growing():
+        state.scaling.publish_rebalancing(rebalancing)
     for name in ("storage-0-0", "storage-1-0", "cache-1-0"):
         state.nodes.register(Address(name, host="h", unix_path=f"/{name}"))
-    begun, done = shrinking(state.topology().growth.version + 1)  # type: ignore[union-attr]
-    state.scaling.publish_growth(begun)
+    begun, done = shrinking(state.topology().rebalancing.version + 1)  # type: ignore[union-attr]
+    state.scaling.publish_rebalancing(begun)
     assert state.topology().storage_groups == 2, "it serves until it is empty"
-    state.scaling.publish_growth(done)
+    state.scaling.publish_rebalancing(done)
     topology = state.topology()
     assert not [name for name in topology.node_names() if name.startswith(("storage-1", "cache-1"))]
     assert "storage-1-0" in topology.addresses, "calls in flight can complete"
@@ -173,10 +173,10 @@ def test_the_end_of_a_shrink_removes_the_emptied_group_and_its_addresses(state: 
 def test_groups_that_grew_in_vain_are_removed_after_a_roll_back(state: RouterState) -> None:
     state.scaling.admit_storage_groups(2, [])
     begun = to_groups(Routing(state.topology()), 2)(None)
-    state.scaling.publish_growth(begun)
+    state.scaling.publish_rebalancing(begun)
     back = turned_back(begun)
-    state.scaling.publish_growth(back)
-    state.scaling.publish_growth(msgspec.structs.replace(back, version=back.version + 1, done=True))
+    state.scaling.publish_rebalancing(back)
+    state.scaling.publish_rebalancing(msgspec.structs.replace(back, version=back.version + 1, done=True))
     assert state.topology().storage_groups == 1
 
 
@@ -189,8 +189,8 @@ def test_the_format_stays_the_first_one_until_the_number_of_groups_changes(state
     assert (stored_format(tmp_path), state.topology().format) == (FIRST_FORMAT, FIRST_FORMAT)
     state.scaling.admit_storage_groups(2, [])
     assert (stored_format(tmp_path), state.topology().format) == (SCALED_FORMAT, SCALED_FORMAT)
-    for growth in [*growing(), *shrinking(9)]:
-        state.scaling.publish_growth(growth)
+    for rebalancing in [*growing(), *shrinking(9)]:
+        state.scaling.publish_rebalancing(rebalancing)
     assert stored_format(tmp_path) == SCALED_FORMAT, "one group again, but a version of its own for the placement"
 
 
@@ -203,7 +203,7 @@ def rewrite(folder: Path, **changes: object) -> None:
 
 
 def test_a_file_of_the_first_format_opens_unchanged(state: RouterState, tmp_path: Path) -> None:
-    rewrite(tmp_path, storage_groups=None, growth=None, format=None)  # as versions without growth wrote it
+    rewrite(tmp_path, storage_groups=None, rebalancing=None, format=None)  # as versions without rebalancing wrote it
     path = tmp_path / "router" / "state.json"
     before = path.read_bytes()
     assert open_state(tmp_path).topology() == state.topology()
@@ -221,8 +221,8 @@ def test_a_state_of_a_later_format_is_refused(state: RouterState, tmp_path: Path
 
 def test_the_configured_number_of_groups_may_follow_or_stay(state: RouterState, tmp_path: Path) -> None:
     state.scaling.admit_storage_groups(2, [])
-    for growth in growing():
-        state.scaling.publish_growth(growth)
+    for rebalancing in growing():
+        state.scaling.publish_rebalancing(rebalancing)
     kept = config_in(tmp_path)
     changed = kept.model_copy(update={"client": kept.client.model_copy(update={"timeout_s": 7.0})})
     for config in (kept, changed, config_in(tmp_path, groups=2), config_in(tmp_path, groups=2), None):
@@ -235,12 +235,12 @@ def test_the_configured_number_of_groups_may_follow_or_stay(state: RouterState, 
 
 def test_the_configuration_may_have_the_number_that_a_change_leads_to(state: RouterState, tmp_path: Path) -> None:
     state.scaling.admit_storage_groups(2, [])
-    for growth in growing():
-        state.scaling.publish_growth(growth)
-    open_state(tmp_path, config_in(tmp_path, groups=2)).scaling.publish_growth(shrinking(9)[0])
+    for rebalancing in growing():
+        state.scaling.publish_rebalancing(rebalancing)
+    open_state(tmp_path, config_in(tmp_path, groups=2)).scaling.publish_rebalancing(shrinking(9)[0])
     opened = open_state(tmp_path, config_in(tmp_path, groups=1))
     assert opened.topology().storage_groups == 2, "the second group still has buckets"
-    opened.scaling.publish_growth(shrinking(9)[1])
+    opened.scaling.publish_rebalancing(shrinking(9)[1])
     assert open_state(tmp_path).topology().storage_groups == 1
 
 
@@ -265,7 +265,7 @@ def test_new_groups_are_placed_in_the_zones_and_find_their_places_again(tmp_path
     assert [grown[f"storage-1-{replica}"].zone for replica in range(3)] == ["b", "c", "a"]
     assert first.items() <= grown.items()
     assert grown == state.nodes.places
-    for growth in [*growing(), *shrinking(9)]:
-        state.scaling.publish_growth(growth)
+    for rebalancing in [*growing(), *shrinking(9)]:
+        state.scaling.publish_rebalancing(rebalancing)
     assert state.nodes.places == first
     assert RouterState.open(tmp_path, "ns", None).scaling.admit_storage_groups(2, []) == grown, "its folders are there"

@@ -28,9 +28,9 @@ def test_a_batch_that_is_copied_costs_nothing_until_it_is_sealed(
             monkeypatch.setattr(handover, "record_comparison", compared)
             mover = Mover(cluster.fresh_view())
             await cluster.move(2, batches=0)
-            growth = await drive(mover.read(), cluster.client)
-            assert growth is not None
-            copying = await drive(mover.advance(growth), cluster.client)
+            rebalancing = await drive(mover.read(), cluster.client)
+            assert rebalancing is not None
+            copying = await drive(mover.advance(rebalancing), cluster.client)
             assert copying is not None
             assert copying.batch
             await drive(mover.announce(copying), cluster.client)

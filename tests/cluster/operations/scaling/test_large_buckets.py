@@ -107,9 +107,9 @@ def test_not_even_the_first_batch_has_more_timelines_than_a_short_seal_can_list(
             await asyncio.gather(*(cluster.put(key, {item_key(1): b"x"}) for key in timelines_in(cluster, 0, 300)))
             view, batches = cluster.fresh_view(), []
 
-            async def publish(growth: Rebalancing) -> None:
-                batches.append(growth.batch)
-                await cluster.publish(growth)
+            async def publish(rebalancing: Rebalancing) -> None:
+                batches.append(rebalancing.batch)
+                await cluster.publish(rebalancing)
                 view.update(cluster.topology)
 
             def has_all() -> bool:

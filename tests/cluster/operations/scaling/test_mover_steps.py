@@ -30,10 +30,10 @@ def make_view(now: Callable[[], float] = lambda: 0.0) -> View:
     )
 
 
-def announce(mover: Mover, growth: Rebalancing) -> list[str]:
+def announce(mover: Mover, rebalancing: Rebalancing) -> list[str]:
     """Have a state told to nodes that all confirm it. Return them in the order of the calls."""
     told: list[str] = []
-    script = mover.announce(growth)
+    script = mover.announce(rebalancing)
     with suppress(StopIteration):
         step = next(script)
         while True:
@@ -167,7 +167,7 @@ def test_a_mover_that_waits_for_the_last_replica_notices_a_roll_back(told_by: st
     script = Mover(view).advance(last)
     step = next(script)
     if told_by == "router":
-        view.routing = Routing(msgspec.structs.replace(view.routing.topology, growth=turned_back(last)))
+        view.routing = Routing(msgspec.structs.replace(view.routing.topology, rebalancing=turned_back(last)))
     for _ in range(10):
         if isinstance(step, Sleep):
             step = script.send(0.0)

@@ -18,8 +18,8 @@ BUCKETS = 1_024
 MAP = load_map(BUCKETS)
 
 
-def routing_of(groups: int, growth: Rebalancing | None) -> Routing:
-    return Routing(replace(small_topology(buckets=BUCKETS, storage_groups=groups), growth=growth))
+def routing_of(groups: int, rebalancing: Rebalancing | None) -> Routing:
+    return Routing(replace(small_topology(buckets=BUCKETS, storage_groups=groups), rebalancing=rebalancing))
 
 
 def first_and_last(before: int, after: int) -> tuple[Rebalancing, Rebalancing]:

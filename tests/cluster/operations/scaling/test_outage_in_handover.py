@@ -37,18 +37,20 @@ async def down_at_seal(cluster, group, *, moved=0, batch=1, mover_dies=False, ad
     """Add storage groups. `group` goes down when the batch after `moved` buckets is sealed, until the block ends."""
     low, view, is_down = cluster.topology.storage_groups, cluster.connect().view, asyncio.Event()
 
-    async def publish(growth):
-        cluster.change_topology(growth=growth)
+    async def publish(rebalancing):
+        cluster.change_topology(rebalancing=rebalancing)
 
     def seen(_, message):
-        is_due = isinstance(message, ApplyRebalancing) and message.growth.sealed and message.growth.moved == moved
+        is_due = (
+            isinstance(message, ApplyRebalancing) and message.rebalancing.sealed and message.rebalancing.moved == moved
+        )
         if is_due and not is_down.is_set():
             outage.enter_context(cluster.down(f"storage group {group}", fault))
             is_down.set()
             if mover_dies:
                 tasks[0].cancel()
 
-    cluster.change_topology(storage_groups=low + added, growth=Rebalancing(0, low, low + added))
+    cluster.change_topology(storage_groups=low + added, rebalancing=Rebalancing(0, low, low + added))
     await cluster.start()
     await cluster.run(change(view, to_groups(view.routing, low + added)))
     cluster.seen = seen
@@ -76,7 +78,7 @@ def test_a_third_group_keeps_no_bucket_sealed(tmp_path, mover_dies):
             await cluster.table.put(owner, 2, b"meanwhile")
             assert await cluster.table.count(owner) == 2
             await asyncio.sleep(5)
-            assert cluster.topology.growth.moved == moved + 1, "the move waits, with nothing sealed"
+            assert cluster.topology.rebalancing.moved == moved + 1, "the move waits, with nothing sealed"
             replicas = [cluster.storage[name]._life_cycle.replica for name in ("storage-0-0", "storage-2-0")]
             assert not any(replica.handover.is_sealed for replica in replicas)
         await cluster.table.put(following, 1, b"after")
@@ -163,7 +165,7 @@ def test_each_bucket_of_a_batch_needs_only_its_own_two_groups(tmp_path, group, f
                 took_s, error = await cluster.timed(table.timeline(owner))
                 assert took_s < AT_ONCE_S and error.group == f"storage group {group}"
             assert cluster.store.view.read_outages.down == {group}
-            assert cluster.topology.growth.moved == 8, "no further batch is sealed"
+            assert cluster.topology.rebalancing.moved == 8, "no further batch is sealed"
         for owner in stuck:
             assert (await table.get(owner, 1)).value == b"before"
 
@@ -222,8 +224,8 @@ def test_a_move_is_rolled_back_while_a_new_group_lacks_buckets(tmp_path):
     async def steps(cluster):
         pairs, view = await owners_by_pair(cluster), cluster.store.view
 
-        async def publish(growth):
-            cluster.change_topology(growth=growth)
+        async def publish(rebalancing):
+            cluster.change_topology(rebalancing=rebalancing)
 
         async with down_at_seal(cluster, 1, batch=8):
             await cluster.table.put(pairs[0, 2][0], 1, b"meanwhile")
@@ -241,7 +243,7 @@ def test_a_bucket_that_is_only_being_copied_needs_no_new_group(tmp_path):
         await cluster.begin_move()
         routing = cluster.store.view.routing
         owner, lost = (
-            next(owners_in({first_moving(cluster, 1)[cluster.topology.growth.moved][0]})),
+            next(owners_in({first_moving(cluster, 1)[cluster.topology.rebalancing.moved][0]})),
             next(owners_in(set(routing.buckets_of_storage_group(1).tolist()))),
         )
         with cluster.down("storage group 1"):

@@ -32,13 +32,13 @@ def test_a_router_that_restarts_knows_the_rates(tmp_path: Path) -> None:
     config = load_config(None, data_dir=tmp_path).model_copy(update={"buckets": 128})
     state = RouterState.open(tmp_path, "n", config)
     state.scaling.admit_storage_groups(2, [])
-    state.scaling.publish_growth(placement_log.with_rate(Rebalancing(1, 1, 2), 2.5))
+    state.scaling.publish_rebalancing(placement_log.with_rate(Rebalancing(1, 1, 2), 2.5))
     state.scaling.admit_cold_groups(2, [])
     state.scaling.change_cold(lambda last: cold_rebalancing.resized(last, 1, 2, 0.0))
     state.scaling.change_cold(lambda last: cold_rebalancing.with_rate(last, 3.5))
     topology = RouterState.open(tmp_path, "n", config).topology()
-    assert topology.growth is not None and topology.cold_growth is not None
-    assert (topology.growth.mb_per_s, topology.cold_growth.mb_per_s) == (2.5, 3.5)
+    assert topology.rebalancing is not None and topology.cold_rebalancing is not None
+    assert (topology.rebalancing.mb_per_s, topology.cold_rebalancing.mb_per_s) == (2.5, 3.5)
 
 
 @pytest.mark.parametrize("rate", [-1.0, math.nan, math.inf])

@@ -25,19 +25,19 @@ def test_a_batch_that_a_dead_mover_has_left_sealed_is_soon_served_again(tmp_path
             batch = set(cluster.moving()[: cluster.batch])
             names = (cluster.key("t", b"owner-%d" % number) for number in range(1_000))
             timeline = next(name for name in names if bucket_of(name) in batch)
-            growth = await cluster.move(2, batches=0, stop_sealed=True)
-            assert growth.sealed
+            rebalancing = await cluster.move(2, batches=0, stop_sealed=True)
+            assert rebalancing.sealed
             mover = Mover(cluster.fresh_view(), MoveSettings(first_batch=cluster.batch))
             if not tells:
                 await drive(mover.read(), cluster.client)
-                following = await drive(mover.advance(growth), cluster.client)  # and nobody hears of it
+                following = await drive(mover.advance(rebalancing), cluster.client)  # and nobody hears of it
                 assert following is not None
                 assert not following.sealed
             task = asyncio.create_task(finish_steps(mover, cluster.client, cluster.publish))
             request = WriteRequest(timeline, bytes((PUT,)), [item_key(1)], [b"x"])
             assert await drive(write(cluster.view, [request], 5), cluster.client) == [1]
-            assert cluster.topology.growth is not None
-            assert cluster.topology.growth.moved == cluster.batch, "it begins no other batch"
+            assert cluster.topology.rebalancing is not None
+            assert cluster.topology.rebalancing.moved == cluster.batch, "it begins no other batch"
             await cluster.move(2)
             await asyncio.wait_for(task, 300)
 

@@ -29,8 +29,8 @@ class GrowingWorld(SinkWorld):
         self.moves = 0
         self.change(ColdRebalancing(1, 1, 1, 1))
 
-    def change(self, growth: ColdRebalancing, **fields: Any) -> None:
-        self.shape = msgspec.structs.replace(self.shape, cold_growth=growth, **fields)
+    def change(self, rebalancing: ColdRebalancing, **fields: Any) -> None:
+        self.shape = msgspec.structs.replace(self.shape, cold_rebalancing=rebalancing, **fields)
         for node in self.cold.values():
             node.update(self.shape)
 

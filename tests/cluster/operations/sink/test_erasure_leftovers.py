@@ -21,9 +21,11 @@ from timetier.cluster.operations.sink.plan import CutOffs
 pytestmark = pytest.mark.long
 
 
-def change(cluster: MarkedCluster, growth: ColdRebalancing, groups: int) -> None:
+def change(cluster: MarkedCluster, rebalancing: ColdRebalancing, groups: int) -> None:
     epoch = cluster.topology.epoch + 1
-    cluster.topology = msgspec.structs.replace(cluster.topology, cold_growth=growth, cold_groups=groups, epoch=epoch)
+    cluster.topology = msgspec.structs.replace(
+        cluster.topology, cold_rebalancing=rebalancing, cold_groups=groups, epoch=epoch
+    )
     cluster.view.update(cluster.topology)
     for node in cluster.cold.values():
         node.update(cluster.topology)

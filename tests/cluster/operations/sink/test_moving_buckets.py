@@ -106,9 +106,9 @@ def test_files_are_kept_while_no_group_serves_the_buckets_of_their_links(
             assert (await run(cluster, "first")).errors == []
             await cluster.quiesce()
             expected = await cluster.pages(timelines)
-            growth = await cluster.move(2, batches=1, stop_sealed=True)
-            assert growth.sealed
-            sealed = cluster.moving()[growth.span]
+            rebalancing = await cluster.move(2, batches=1, stop_sealed=True)
+            assert rebalancing.sealed
+            sealed = cluster.moving()[rebalancing.span]
             with pytest.raises(Unavailable):
                 await drive(strong_links(cluster.view, sealed, SINK), cluster.client)
             with pytest.raises(Unavailable):

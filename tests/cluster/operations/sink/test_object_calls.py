@@ -91,7 +91,7 @@ async def held_before_links(world: ObjectWorld) -> Stepper:
 
 async def order_move(world: ObjectWorld, prefix: ObjectPrefix | None) -> None:
     await world.change(world.shape.admitting_cold(1, prefix))
-    await world.change(world.shape.with_cold_growth(world.shape.moving_cold(1, prefix)))
+    await world.change(world.shape.with_cold_rebalancing(world.shape.moving_cold(1, prefix)))
 
 
 async def move(world: ObjectWorld, runs: int = 1, **options: Any) -> MoveReport:
@@ -284,9 +284,9 @@ def test_blocks_move_to_disks_and_back(tmp_path: Path) -> None:
             await order_move(world, prefix)
             assert (await move(world, 4)).is_done
             assert (bool(world.file_names()), bool(world.files())) == (prefix is not None, prefix is None)
-            assert world.shape.cold_growth is not None
+            assert world.shape.cold_rebalancing is not None
             await world.stop(*world.shape.cold_nodes(old))
-            await world.change(world.shape.with_cold_growth(finished(world.shape.cold_growth)))
+            await world.change(world.shape.with_cold_rebalancing(finished(world.shape.cold_rebalancing)))
             world.load(3, 2, start=1 + old)
             assert (await world.run(check_files=True)).errors == []
             world.check()

@@ -132,7 +132,7 @@ def test_a_purge_that_is_not_complete_says_why(tmp_path: Path, monkeypatch: pyte
 
         topology = cluster.topology
         cluster.view.update(
-            msgspec.structs.replace(topology, growth=Rebalancing(1, 1, 2, paused=True), epoch=topology.epoch + 1)
+            msgspec.structs.replace(topology, rebalancing=Rebalancing(1, 1, 2, paused=True), epoch=topology.epoch + 1)
         )
         assert "buckets are moving" in await left()
         cluster.view.update(msgspec.structs.replace(topology, epoch=topology.epoch + 2))

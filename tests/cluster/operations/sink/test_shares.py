@@ -211,7 +211,7 @@ def test_a_run_that_is_not_divided_erases_the_other_cold_groups(tmp_path: Path) 
     async def steps(cluster: ManyGroups) -> None:
         runs = Runs(cluster)
         before = await runs.fill()
-        cluster.change_topology(cold_growth=ColdRebalancing(1, 3, 3, 2, paused=True))
+        cluster.change_topology(cold_rebalancing=ColdRebalancing(1, 3, 3, 2, paused=True))
         others = cluster.split(OWNERS, "cold group 1")[0]
         # nor those whose blocks are still there, or are to leave their group
         routing = cluster.store.view.routing

@@ -49,7 +49,7 @@ def test_a_move_that_is_begun_again_copies_the_kept_changes_again() -> None:
     groups.next(done=True)
     while new.handover.delete_moved_rows():
         pass
-    version = groups.growth.version + 1
+    version = groups.rebalancing.version + 1
     groups.tell(Rebalancing(version, 1, 2, turns=((version, 0),)))
     groups.move((1, 0))
     assert [entry.version for entry in new.core.kept.after(new.core.timelines.of(KEY), 0)] == [*range(1, writes + 1)]

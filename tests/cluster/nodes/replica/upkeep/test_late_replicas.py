@@ -68,16 +68,16 @@ def check_first_value(groups: RebalancingGroups, group: int) -> None:
 
 
 def test_an_idle_replica_flushes_a_state_that_nobody_asks_it_to_confirm() -> None:
-    """It hears so of the growth when it starts. A peer that has lost its data waits until the state is on disk."""
+    """It hears so of the rebalancing when it starts. A peer that has lost its data waits until the state is on disk."""
     groups = RebalancingGroups()
     groups.groups[1].run(1.0)
     replica = groups.replica((1, 0))
-    replica.handover.place(groups.growth, share_of(MAP, groups.growth, 1))
+    replica.handover.place(groups.rebalancing, share_of(MAP, groups.rebalancing, 1))
     assert not replica.boot_ids().votes
     groups.groups[1].pump(0)
     groups.groups[1].run(1.0)
     assert replica.boot_ids().votes
-    assert replica.boot_ids().growth == groups.growth
+    assert replica.boot_ids().rebalancing == groups.rebalancing
 
 
 def test_a_replica_that_has_not_copied_a_bucket_proposes_nothing_in_it() -> None:
@@ -175,12 +175,12 @@ def test_a_proposer_that_missed_the_seal_gets_nothing_accepted() -> None:
     assert values_of(groups, 0, FIRST) == [b"a", b"b", b"c"]
 
 
-def test_rows_of_an_earlier_growth_are_deleted_before_anything_is_copied_over_them() -> None:
+def test_rows_of_an_earlier_rebalancing_are_deleted_before_anything_is_copied_over_them() -> None:
     groups = RebalancingGroups()
     groups.write((0, FIRST), KEY, b"a")
     groups.move()
     groups.next(done=True)
-    version = groups.growth.version + 1
+    version = groups.rebalancing.version + 1
     groups.next(done=False, back=True, turns=((version, len(MOVING)),))
     groups.seal()
     for number in range(3):
@@ -221,7 +221,7 @@ def test_what_has_moved_is_deleted_in_short_steps_however_much_stays(monkeypatch
     assert len(list(engine.scan(b"R", b"S"))) == 2_000
 
 
-def test_what_one_growth_has_left_is_deleted_also_after_the_next_one() -> None:
+def test_what_one_rebalancing_has_left_is_deleted_also_after_the_next_one() -> None:
     groups = RebalancingGroups()
     groups.move()
     groups.next(done=True)
@@ -229,7 +229,7 @@ def test_what_one_growth_has_left_is_deleted_also_after_the_next_one() -> None:
     row = b"R" + bucket_prefix(MOVING[0]) + b"\x01t"
     replica.core.engine.put(row, b"row")
     *stays, leaves = replica.owned
-    following = Rebalancing(groups.growth.version + 1, 2, 3, done=True)
+    following = Rebalancing(groups.rebalancing.version + 1, 2, 3, done=True)
     replica.handover.place(following, GroupShare(frozenset(stays), remains=frozenset({leaves})))
     while replica.handover.delete_moved_rows():
         pass
@@ -238,8 +238,8 @@ def test_what_one_growth_has_left_is_deleted_also_after_the_next_one() -> None:
 
 def test_a_group_looks_only_for_what_it_has_given_or_was_to_get() -> None:
     static_map = load_map(1_024)
-    growth = Rebalancing(9, 2, 4, moved=len(moving_buckets(static_map, 2, 4)), done=True)
-    remains = [share_of(static_map, growth, group).remains for group in range(4)]
+    rebalancing = Rebalancing(9, 2, 4, moved=len(moving_buckets(static_map, 2, 4)), done=True)
+    remains = [share_of(static_map, rebalancing, group).remains for group in range(4)]
     assert [len(buckets) for buckets in remains] == [256, 256, 0, 0]
 
 
@@ -288,10 +288,10 @@ def test_a_replica_that_lost_its_data_has_its_peers_know_of_a_seal_before_it_cop
     groups.away.clear()
     groups.lose((0, FIRST), hears=False)
     replica, nodes = groups.replica((0, FIRST)), {peer: f"storage-0-{peer}" for peer in (SECOND, THIRD)}
-    assert replica.handover.growth is None
+    assert replica.handover.rebalancing is None
     rejoin = Rejoin(lambda work: work(replica), lambda: groups.groups[0].now, nodes, lambda _: 0.0, RejoinProgress())
     groups.drive(rejoin.agree(lambda _: groups.apply((0, FIRST), learns=True)))
-    assert {groups.replica((0, number)).handover.growth for number in range(3)} == {groups.growth}
+    assert {groups.replica((0, number)).handover.rebalancing for number in range(3)} == {groups.rebalancing}
 
 
 # ---- readers
@@ -375,10 +375,10 @@ def test_a_batch_that_was_copied_is_compared_again_when_it_is_about_to_be_sealed
     groups.next(batch=len(MOVING))
     handover = groups.replica((1, 0)).handover
     assert handover.timelines_behind(0.0) == -1, "nothing was compared yet"
-    handover.record_comparison(groups.growth.version, groups.preview((1, 0)), now=10.0)
+    handover.record_comparison(groups.rebalancing.version, groups.preview((1, 0)), now=10.0)
     assert (handover.timelines_behind(10.5), handover.wants_comparison) == (0, False)
     assert (handover.timelines_behind(20.0), handover.wants_comparison) == (-1, True)
-    handover.record_comparison(groups.growth.version, 3, now=20.1)
+    handover.record_comparison(groups.rebalancing.version, 3, now=20.1)
     assert (handover.timelines_behind(20.2), handover.wants_comparison) == (3, False)
 
 

@@ -36,7 +36,7 @@ def delete_moved_rows(groups: RebalancingGroups) -> None:
 
 
 def begin_return(groups: RebalancingGroups) -> None:
-    groups.next(done=False, back=True, turns=((groups.growth.version + 1, len(MOVING)),))
+    groups.next(done=False, back=True, turns=((groups.rebalancing.version + 1, len(MOVING)),))
 
 
 def values_in(groups: RebalancingGroups, number: int) -> list[bytes]:

@@ -73,7 +73,7 @@ def test_a_final_list_is_read_once_for_each_seal(monkeypatch: pytest.MonkeyPatch
     replica = groups.replica((0, 0))
 
     def listed() -> list[int]:
-        answer, _ = replica.handover.moving_list(AskMoving(groups.growth.version, True, pack_u32(MOVING)))
+        answer, _ = replica.handover.moving_list(AskMoving(groups.rebalancing.version, True, pack_u32(MOVING)))
         return unpack_i64(answer.chosen)
 
     groups.write((0, 0), key, b"first")
