@@ -45,7 +45,7 @@ class TimeTierSession:
         """Return the newest `limit` items, oldest first. None: as many as the settings say, or all. Negative: all.
 
         The output of a tool whose call was cut off is left out, as models refuse it. Only a caller whose own `limit`
-        makes the cut gets all it has asked for: the SDK takes fewer for the whole history, and mends that cut itself.
+        makes the cut gets all it has asked for: the SDK takes fewer for the whole history, and repairs that cut itself.
         """
         most = resolve_session_limit(limit, self.session_settings)
         stored, _ = await self._bridge.wait(self._newest(None if most is None or most < 0 else most))
@@ -224,7 +224,7 @@ def _without_lone_outputs(items: list[Any]) -> list[Any]:
 
 
 def _announce_window(length: int) -> None:
-    """Tell the SDK's runner that a history may have been cut: only it can mend items that a wrapper has encrypted."""
+    """Tell the SDK's runner that a history may have been cut: only it can repair items that a wrapper has encrypted."""
     variable = getattr(sdk_session, "_current_history_window", None)  # not public, so a release may drop it
     if variable is not None and (window := variable.get()) is not None:
         window.limit = length

@@ -104,7 +104,7 @@ class Nodes:
             state.nodes.formatted(one.node)
             one.mark_formatted()
         storage.allow_votes()
-        while (status := storage.status())["state"] == "joining" or storage.is_mending:  # noqa: ASYNC110  (no event)
+        while (status := storage.status())["state"] == "joining" or storage.is_repairing:  # noqa: ASYNC110  (no event)
             await asyncio.sleep(_POLL_S)
         if status["state"] not in SERVING_STATES:
             raise Unavailable(f"the data in {identity.folder} can't be served: {status['reason']}")

@@ -79,7 +79,7 @@ class _Group:
         self.nodes.restart(_WIPED)
         return len(content)
 
-    async def mend(self) -> dict[str, float]:
+    async def repair(self) -> dict[str, float]:
         """Let scrubbing find the damage. Return the seconds until the replica votes again, and until it is whole."""
         status: dict[str, Any] = {}
 
@@ -176,7 +176,7 @@ def measure_bad_block(folder: Path, owners: int) -> dict[str, float]:
     async def run() -> dict[str, float]:
         async with _group(folder, owners) as group:
             size = await asyncio.to_thread(group.damage)
-            return {"bad_block_table_mb": size / 1e6} | await group.mend()
+            return {"bad_block_table_mb": size / 1e6} | await group.repair()
 
     return asyncio.run(run())
 

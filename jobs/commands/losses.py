@@ -1,6 +1,6 @@
 """`timetier repair --accept-loss`: the timelines that damaged blocks have left with too few good copies.
 
-It accepts their loss (`cluster/operations/admin/losses.py`), mends what depends on them
+It accepts their loss (`cluster/operations/admin/losses.py`), repairs what depends on them
 (`cluster/operations/backup/salvage/dependents.py`), and then has the nodes forget them. So the next run finishes one
 that has failed or was killed.
 """
@@ -19,17 +19,17 @@ if TYPE_CHECKING:
     from ...cluster.api.connection.cluster_store import ClusterStore
     from ...cluster.model.messages import ItemCounts
     from ...cluster.operations.admin.losses import LossReport
-    from ...cluster.operations.backup.salvage.dependents import LostItem, Mending
+    from ...cluster.operations.backup.salvage.dependents import LostItem, Repairs
 
 _AGAIN = "run `timetier repair --accept-loss` again"
 
 
 @dataclass(slots=True)
 class _Result:
-    """What a run has found and done. `kept_files`: by node. `unmarked`: why a node still lists mended timelines."""
+    """What a run has found and done. `kept_files`: by node. `unmarked`: why a node still lists repaired timelines."""
 
     report: LossReport
-    mending: Mending
+    repairs: Repairs
     is_dry: bool
     kept_files: dict[str, list[str]] = field(default_factory=dict)
     unmarked: dict[str, str] = field(default_factory=dict)
@@ -37,15 +37,15 @@ class _Result:
     @property
     def accepted(self) -> list[bytes]:
         """Also those of an earlier run, which may have been killed before it named them."""
-        return [] if self.is_dry else self.report.unmended
+        return [] if self.is_dry else self.report.unrepaired
 
     @property
-    def unmended(self) -> list[bytes]:
-        return self.report.unmended if self.is_dry else sorted(self.mending.failed)
+    def unrepaired(self) -> list[bytes]:
+        return self.report.unrepaired if self.is_dry else sorted(self.repairs.failed)
 
     @property
     def ok(self) -> bool:
-        return self.report.ok and self.mending.ok and not (self.unmended or self.unmarked)
+        return self.report.ok and self.repairs.ok and not (self.unrepaired or self.unmarked)
 
 
 def accept_loss(cluster: ClusterOptions, *, dry_run: bool) -> int:
@@ -57,19 +57,19 @@ def accept_loss(cluster: ClusterOptions, *, dry_run: bool) -> int:
 async def _run(store: ClusterStore, cluster: ClusterOptions, *, dry_run: bool) -> _Result:
     from ...cluster.infra.scripting.drive import drive
     from ...cluster.operations.admin.kept_files import find_kept_files
-    from ...cluster.operations.admin.losses import find_losses, mark_mended
-    from ...cluster.operations.backup.salvage.dependents import mend_dependents
+    from ...cluster.operations.admin.losses import find_losses, mark_repaired
+    from ...cluster.operations.backup.salvage.dependents import repair_dependents
 
     topology = store.view.routing.topology
     transport = store.transport
     report = await drive(find_losses(topology, accepts=not dry_run), transport)
-    mending = await drive(mend_dependents(store.view, [] if dry_run else report.unmended), transport)
-    result = _Result(report, mending, dry_run, await drive(find_kept_files(topology), transport))
-    if not mending.advice:
-        result.unmarked = await drive(mark_mended(topology, mending.mended), transport)
+    repairs = await drive(repair_dependents(store.view, [] if dry_run else report.unrepaired), transport)
+    result = _Result(report, repairs, dry_run, await drive(find_kept_files(topology), transport))
+    if not repairs.advice:
+        result.unmarked = await drive(mark_repaired(topology, repairs.repaired), transport)
     show(_result_json(result), "\n".join(_result_lines(result)), as_json=cluster.as_json)
-    if mending.advice:  # only now, so that no kill loses it; the exit status is 1 anyway
-        await drive(mark_mended(topology, mending.mended), transport)
+    if repairs.advice:  # only now, so that no kill loses it; the exit status is 1 anyway
+        await drive(mark_repaired(topology, repairs.repaired), transport)
     return result
 
 
@@ -78,7 +78,7 @@ async def _run(store: ClusterStore, cluster: ClusterOptions, *, dry_run: bool) -
 
 def _result_json(result: _Result) -> dict[str, Any]:
     report = result.report
-    mending = result.mending
+    repairs = result.repairs
     items = report.items
     lost = {
         node: {
@@ -97,11 +97,11 @@ def _result_json(result: _Result) -> dict[str, Any]:
         "stale_caches": {},  # a released field; no cache can be stale, since versions jump
         "refusal": report.refusal or None,
         "items": items and {"stay": items.staying, "go_at_least": items.going, "emptied_timelines": items.emptied},
-        "lost_items": list(map(_item_json, mending.lost_items)),
-        "erased_again": list(map(_timeline_json, mending.erased_again)),
-        "unmended": [_timeline_json(key) | {"reason": mending.failed.get(key)} for key in result.unmended],
-        "notes": mending.notes,
-        "advice": mending.advice,
+        "lost_items": list(map(_item_json, repairs.lost_items)),
+        "erased_again": list(map(_timeline_json, repairs.erased_again)),
+        "unmended": [_timeline_json(key) | {"reason": repairs.failed.get(key)} for key in result.unrepaired],
+        "notes": repairs.notes,
+        "advice": repairs.advice,
         "kept_files": result.kept_files,
     }
 
@@ -121,25 +121,25 @@ def _item_json(item: LostItem) -> dict[str, Any]:
 def _result_lines(result: _Result) -> list[str]:
     from ...cluster.operations.admin.kept_files import describe_kept
 
-    mending = result.mending
+    repairs = result.repairs
     lines = [text] if (text := _report_text(result.report, dry_run=result.is_dry)) else []
-    if mending.lost_items:
-        lines.append(f"deleted {count(len(mending.lost_items), 'item')} whose large value had lost parts:")
-        lines += map(_item_text, mending.lost_items)
-    if mending.erased_again:
+    if repairs.lost_items:
+        lines.append(f"deleted {count(len(repairs.lost_items), 'item')} whose large value had lost parts:")
+        lines += map(_item_text, repairs.lost_items)
+    if repairs.erased_again:
         lines.append("erased items were back, and are deleted again; `timetier sink --purge` removes them from files:")
-        lines += _timeline_lines(mending.erased_again)
-    lines += map(one_line, [*mending.notes, *describe_kept(result.kept_files)])
-    lines += [f"TO DO: {one_line(step)}" for step in mending.advice]
+        lines += _timeline_lines(repairs.erased_again)
+    lines += map(one_line, [*repairs.notes, *describe_kept(result.kept_files)])
+    lines += [f"TO DO: {one_line(step)}" for step in repairs.advice]
     return lines + _ending_lines(result)
 
 
 def _report_text(report: LossReport, *, dry_run: bool) -> str:
     """Return what the replicas have accepted, and what they have lost."""
     lines = []
-    if report.unmended and not dry_run:
+    if report.unrepaired and not dry_run:
         lines.append("in service again; items may be missing or outdated, and deleted ones back:")
-        lines += _timeline_lines(report.unmended)
+        lines += _timeline_lines(report.unrepaired)
     for node, left in report.lost.items():
         lines.append(f"{node} has lost {count(left.count, 'timeline')} with too few good copies:")
         lines += _timeline_lines(left.timelines)
@@ -169,12 +169,12 @@ def _ending_lines(result: _Result) -> list[str]:
     """Return what is left to do, or that all is well."""
     report = result.report
     lines = []
-    if result.unmended and result.is_dry:
+    if result.unrepaired and result.is_dry:
         lines.append(f"the loss of these is accepted, but what depends on them is not mended: {_AGAIN}")
-        lines += _timeline_lines(result.unmended)
-    elif result.unmended:
+        lines += _timeline_lines(result.unrepaired)
+    elif result.unrepaired:
         lines.append(f"what depends on these is NOT mended: remove the cause, and {_AGAIN}")
-        reasons = (f"  {_timeline_text(key)}: {one_line(why)}" for key, why in result.mending.failed.items())
+        reasons = (f"  {_timeline_text(key)}: {one_line(why)}" for key, why in result.repairs.failed.items())
         lines += dict.fromkeys(reasons)
     lines += [f"{node} has NOT told what it has lost: {one_line(why)}" for node, why in report.unknown.items()]
     lines += [

@@ -149,7 +149,7 @@ def _run(
     table: str | None,
     timelines_per_s: float,
     named: int,
-    mend: bool,
+    with_repair: bool,
     cluster: ClusterOptions,
     trusted: str | None = None,
     items: int = 0,
@@ -161,7 +161,7 @@ def _run(
     settings = VerifySettings(timelines_per_s=timelines_per_s, named=named, trusted=trusted, limits_all_groups=is_given)
     with progress(f"{what} buckets") as advance:
         report, files = with_store(
-            cluster.namespace, lambda store: _compare(store, table, settings, advance, mend=mend)
+            cluster.namespace, lambda store: _compare(store, table, settings, advance, with_repair=with_repair)
         )
     found, text = _report_json(report), _differences(report)
     if items:
@@ -177,9 +177,14 @@ def _run(
 
 
 async def _compare(
-    store: ClusterStore, table: str | None, settings: VerifySettings, advance: Callable[[int, int], None], *, mend: bool
+    store: ClusterStore,
+    table: str | None,
+    settings: VerifySettings,
+    advance: Callable[[int, int], None],
+    *,
+    with_repair: bool,
 ) -> tuple[VerifyReport, StoredFiles | None]:
-    """Compare all replicas, repair differences if `mend`, and `check_files`.
+    """Compare all replicas, repair differences if `with_repair`, and `check_files`.
 
     Raises InvalidRequest when the cluster has no such table or nothing to compare.
     """
@@ -195,7 +200,7 @@ async def _compare(
         store.view,
         settings=settings,
         table=encoded,
-        mend=mend,
+        with_repair=with_repair,
         progress=lambda p: advance(p.buckets_done, p.buckets),
     )
     return report, await check_files(store, encoded)

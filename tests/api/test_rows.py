@@ -75,7 +75,7 @@ def test_a_keyed_call_that_sets_rows_aside_can_be_repeated(monkeypatch: pytest.M
         assert versions[0] == versions[1]
         assert table.count("a") + table.count("b") == 7
         with pytest.raises(Expired, match=r"^row 2"):
-            table.write(mended := [row._replace(owner="c") for row in rows[:4]], idempotency_key="other")
-        mended[2] = Put("c", NOW_MS + 2, b"")
-        assert table.write(mended, idempotency_key="other") == table.count("c") == 4
+            table.write(repaired := [row._replace(owner="c") for row in rows[:4]], idempotency_key="other")
+        repaired[2] = Put("c", NOW_MS + 2, b"")
+        assert table.write(repaired, idempotency_key="other") == table.count("c") == 4
         api.model.timelines.clear()

@@ -1,7 +1,7 @@
 """What a chaos run has shown: figures from the timings of its clients, and violations from its history.
 
 Every call belongs to a phase by the instant at which it began: `healthy` before the first fault, `between` two faults
-(when all nodes serve, but connections may still be mending), or of one kind of fault the `first_second`, the time
+(when all nodes serve, but connections may still be repairing), or of one kind of fault the `first_second`, the time
 `after` it until the fault is removed, or `healing` until all nodes serve again.
 """
 

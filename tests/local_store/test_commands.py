@@ -234,7 +234,7 @@ def test_the_next_run_finishes_an_acceptance_and_names_a_lost_large_value() -> N
 
     with local_in_this_process("data") as store:
         run("backup rest --from-survivors", status=1)  # which meets the damage
-        with mock.patch.object(dependents, "mend_large_values", side_effect=Unavailable("a node is away")):
+        with mock.patch.object(dependents, "repair_large_values", side_effect=Unavailable("a node is away")):
             said = run("repair --accept-loss", status=1)
         assert "NOT mended" in said and "a node is away" in said
         assert "is not mended" in run("repair --accept-loss --dry-run", status=1)

@@ -278,11 +278,11 @@ class Faults:
         for source, target in links:
             network.cut(source, target)
 
-        def mend() -> None:
+        def repair() -> None:
             for source, target in links:
-                network.mend(source, target)
+                network.repair(source, target)
 
-        self._until(f"cut {fault.number}", fault.lasts_s, mend)
+        self._until(f"cut {fault.number}", fault.lasts_s, repair)
 
     def _slow_link(self, fault: Fault) -> None:
         network = self._world.network

@@ -148,7 +148,7 @@ def run_plan(
             patches.setattr(module, "cpu_wait_s", lambda: 0.0)  # of the real machine
         if plan.shape.follows:
             tighten(patches)
-        if plan.shape.has_bad_blocks:  # so that several are mended within a run
+        if plan.shape.has_bad_blocks:  # so that several are repaired within a run
             patches.setattr(life_cycle, "REOPEN_S", 0.02)
             patches.setattr(life_cycle, "DAMAGED_FOR_S", 0.05)
         if plan.shape.has_large_values:

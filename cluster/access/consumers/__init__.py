@@ -20,7 +20,7 @@ Leases (`membership.py`) only keep workers out of each other's way. Progress res
 | `lag.py` | how far groups are behind |
 | `losses.py` | counts the owners for which a group has lost changes |
 | `waiting.py` | the changes that wait for groups, as the sink sees them: their large values, and purges |
-| `mending.py` | makes the stored state usable again after a loss was accepted |
+| `repair.py` | makes the stored state usable again after a loss was accepted |
 | `work_keys.py` | the idempotency keys of a group's work |
 | `group_erasure.py`, `erased_owners.py`, `former_leases.py` | keep an erased owner out of groups and workers |
 | `erased_names.py` | keeps it out of `Table.changes` |

@@ -77,20 +77,20 @@ class LossList(Message):
     progress: int = 0
 
 
-class AskUnmended(Message):
-    """Request for the timelines, from `cursor` on, whose loss was accepted and whose dependents are not yet mended."""
+class AskUnrepaired(Message, tag="AskUnmended"):
+    """Request for the timelines, from `cursor` on, whose loss was accepted and whose dependents are not yet repaired."""
 
     cursor: bytes = b""
 
 
-class Unmended(Message):
-    """Response to `AskUnmended`. `cursor`: where the list goes on, b"" at its end."""
+class Unrepaired(Message, tag="Unmended"):
+    """Response to `AskUnrepaired`. `cursor`: where the list goes on, b"" at its end."""
 
     timelines: list[bytes]
     cursor: bytes
 
 
-class MarkMended(Message):
+class MarkRepaired(Message, tag="MarkMended"):
     """Request to take timelines off that list. The response is a `Pong`."""
 
     timelines: list[bytes]

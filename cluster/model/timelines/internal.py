@@ -1,8 +1,8 @@
 """The catalog of the store's own timelines, in the table `_timetier` (*pure*).
 
-Data are stored under these names, so they must stay the same in later releases. A new one needs its mend after a loss
-(`backup/salvage/dependents.py`), and is in no backup unless `backed_up.py` says so. Consumer groups have a table of their own
-(`consumers/positions.py`), and cold links are in each bucket's system timeline (`keys.py`).
+Data are stored under these names, so they must stay the same in later releases. A new one needs its repair after a loss
+(`backup/salvage/dependents.py`), and is in no backup unless `backed_up.py` says so. Consumer groups have a table of
+their own (`consumers/positions.py`), and cold links are in each bucket's system timeline (`keys.py`).
 """
 
 from __future__ import annotations

@@ -59,7 +59,7 @@ class DamageRecord:
         return sorted({file for file, _ in self.reasons})
 
     def note(self, found: Mapping[Place, str]) -> None:
-        """Record damage. Beyond the limit it is left to the next check, after the recorded files are mended."""
+        """Record damage. Beyond the limit it is left to the next check, after the recorded files are repaired."""
         new = [place for place in found if place not in self.reasons][: _MAX_ENTRIES - len(self.reasons)]
         for place in new:
             self.reasons[place] = found[place]

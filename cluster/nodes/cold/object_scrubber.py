@@ -1,4 +1,4 @@
-"""Checks the files of a group in an object store for damage, which only a backup can mend.
+"""Checks the files of a group in an object store for damage, which only a backup can repair.
 
 Reading everything costs money, the store checks its own disks, and there is no second copy to repair from. So a round
 begins only on request, and does not survive a restart of the node.

@@ -54,7 +54,7 @@ from ...model.messages import (
     AskTableChanges,
     AskTables,
     AskTimeline,
-    AskUnmended,
+    AskUnrepaired,
     AskVersions,
     Check,
     Checked,
@@ -63,7 +63,7 @@ from ...model.messages import (
     DumpCut,
     DumpSurvivor,
     Horizons,
-    MarkMended,
+    MarkRepaired,
     Message,
     Pong,
     RepairTimelines,
@@ -263,19 +263,19 @@ def _pieces(replica: Replica, message: AskPieces, now: float) -> Answer:
     return pieces, max(after, answer.after)
 
 
-def _mend(replica: Replica, message: RepairTimelines, now: float) -> Answer:
+def _repair(replica: Replica, message: RepairTimelines, now: float) -> Answer:
     replica.require_owned(message.timelines)
     if message.source not in replica.core.peers:
         raise InvalidRequest(f"replica {message.source} is not a peer of replica {replica.core.replica}")
     logger.warning("repair: replaces %d timelines by those of replica %d", len(message.timelines), message.source)
     for key in message.timelines:
         replica.core.isolation.set_subject(key)
-        replica.catch_up.mend(replica.core.timelines.of(key), message.source, now)
+        replica.catch_up.repair(replica.core.timelines.of(key), message.source, now)
     return Pong(), 0
 
 
-def _mark_mended(replica: Replica, message: MarkMended, now: float) -> Answer:
-    replica.relearning.accepted.mark_mended(message.timelines)
+def _mark_repaired(replica: Replica, message: MarkRepaired, now: float) -> Answer:
+    replica.relearning.accepted.mark_repaired(message.timelines)
     return Pong(), replica.core.engine.commit()
 
 
@@ -374,14 +374,16 @@ QUERIES: dict[type[Message], QueryHandler] = {
     ),
     AskJournals: QueryHandler(lambda r, *_: (r.core.journal.positions(), 0), in_restore=True),
     AskDigests: QueryHandler(slices=_digests, in_restore=True),
-    RepairTimelines: QueryHandler(_mend),
+    RepairTimelines: QueryHandler(_repair),
     # accepting a loss
     AskRemains: QueryHandler(lambda replica, message, _: replica.relearning.remains(message)),
     AskRemainingRows: QueryHandler(
         lambda replica, message, _: (read_remaining_rows(replica.core, message), 0), priority=Priority.BACKGROUND
     ),
-    AskUnmended: QueryHandler(lambda replica, message, _: (replica.relearning.accepted.unmended(message.cursor), 0)),
-    MarkMended: QueryHandler(_mark_mended),
+    AskUnrepaired: QueryHandler(
+        lambda replica, message, _: (replica.relearning.accepted.unrepaired(message.cursor), 0)
+    ),
+    MarkRepaired: QueryHandler(_mark_repaired),
     # the sink, and datasets
     AskTables: QueryHandler(_tables, priority=Priority.BACKGROUND),
     AskHorizons: QueryHandler(slices=_horizons, in_restore=True),

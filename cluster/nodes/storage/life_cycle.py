@@ -116,7 +116,7 @@ class LifeCycle:
         return _as_rocks(self.engine)
 
     @property
-    def is_mending(self) -> bool:
+    def is_repairing(self) -> bool:
         """Whether there is no boot only until a bad block is cut out, or what was relearned takes effect."""
         return self.state in (LifeState.CUTTING, LifeState.RENEWING)
 
@@ -337,7 +337,7 @@ class LifeCycle:
                 reason = self._folder_is_gone() if isinstance(error, FolderLost) else str(error)
                 self._enter(LifeState.REOPENING, reason)
                 logger.warning("%s can't reopen its database yet, and retries: %s", self._node.name, self.failed)
-            pause_s = DAMAGED_FOR_S if damage.has_stayed(self._node.now()) and not self.is_mending else REOPEN_S
+            pause_s = DAMAGED_FOR_S if damage.has_stayed(self._node.now()) and not self.is_repairing else REOPEN_S
         self._began()
         if self._rejoiner.former.exist():  # they may have waited for lost timelines
             self._node.tasks.spawn(former_databases.TASK, self.remove_old_engines())

@@ -418,9 +418,9 @@ class StorageService:
         return self._status.report()
 
     @property
-    def is_mending(self) -> bool:
+    def is_repairing(self) -> bool:
         """Whether it is `failed` only for the time that a bad block takes."""
-        return self._life_cycle.is_mending
+        return self._life_cycle.is_repairing
 
     async def save_time(self) -> None:
         """Store the expected time now, for a process that may end before its first maintenance."""

@@ -3,7 +3,7 @@
 *Pure* (scripts, see `effects.py`). The replicas decide what is left (`replica/paxos/rebuilding.py`). They are taken one
 after the other, so that the others copy what the first has made of it. Nothing is accepted unless all can be.
 
-The replicas remember an accepted timeline until `mark_mended`, so that whoever mends its dependents may be killed.
+The replicas remember an accepted timeline until `mark_repaired`, so that whoever repairs its dependents may be killed.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from ...model.messages import (
     ACCEPT_LOSS,
     COUNT_ITEMS,
     AskLosses,
-    AskUnmended,
+    AskUnrepaired,
     ItemCounts,
     LossList,
-    MarkMended,
+    MarkRepaired,
     Message,
     Pong,
-    Unmended,
+    Unrepaired,
 )
 from ...model.placement.topology import Topology
 
@@ -43,19 +43,20 @@ class LossReport:
 
     `refusal`: why no loss can be accepted, and what to do instead; "" if nothing speaks against it.
     `items`: what accepting means, or has meant, for the lost timelines; None if they could not be counted.
-    `unmended`: all accepted timelines that wait for `mark_mended`, ascending. `accepted`: those of this run among them.
+    `unrepaired`: all accepted timelines that wait for `mark_repaired`, ascending. `accepted`: those of this run among
+    them.
     """
 
     lost: dict[str, LossList] = field(default_factory=dict)
     unknown: dict[str, str] = field(default_factory=dict)
     refusal: str = ""
     items: ItemCounts | None = None
-    unmended: list[bytes] = field(default_factory=list)
+    unrepaired: list[bytes] = field(default_factory=list)
     accepted: list[bytes] = field(default_factory=list)
 
     @property
     def ok(self) -> bool:
-        """Whether all timelines are served. Some may be `unmended`."""
+        """Whether all timelines are served. Some may be `unrepaired`."""
         return not (self.lost or self.unknown)
 
 
@@ -66,21 +67,21 @@ def find_losses(topology: Topology, *, accepts: bool) -> Script[LossReport]:
     yield from _ask_all(nodes, AskLosses(action=COUNT_ITEMS), report)
     report.refusal = _beyond_help(report)
     report.items = _sum_of_items(report)
-    report.unmended = yield from _unmended(nodes, report)
+    report.unrepaired = yield from _unrepaired(nodes, report)
     if accepts and _may_accept(report):
-        of_earlier_runs = set(report.unmended)
+        of_earlier_runs = set(report.unrepaired)
         yield from _accept_all(nodes, report)
-        report.unmended = yield from _unmended(nodes, report)
-        report.accepted = [key for key in report.unmended if key not in of_earlier_runs]
+        report.unrepaired = yield from _unrepaired(nodes, report)
+        report.accepted = [key for key in report.unrepaired if key not in of_earlier_runs]
     return report
 
 
-def mark_mended(topology: Topology, timelines: Sequence[bytes]) -> Script[dict[str, str]]:
-    """Tell all storage nodes that what depends on some accepted timelines is mended. Return why a node has failed."""
+def mark_repaired(topology: Topology, timelines: Sequence[bytes]) -> Script[dict[str, str]]:
+    """Tell all storage nodes that what depends on some accepted timelines is repaired. Return why a node has failed."""
     failed: dict[str, str] = {}
     for node in in_tiers(topology.node_names(), "storage"):
         for at in range(0, len(timelines), MARKED_AT_ONCE):
-            answer = yield from _call(node, MarkMended(list(timelines[at : at + MARKED_AT_ONCE])), Pong)
+            answer = yield from _call(node, MarkRepaired(list(timelines[at : at + MARKED_AT_ONCE])), Pong)
             if not isinstance(answer, Pong):
                 failed[node] = reason_of(answer)
                 break
@@ -171,14 +172,14 @@ def _ask(node: str, message: AskLosses) -> Script[LossList | str]:
     return "it is still copying timelines"
 
 
-def _unmended(nodes: list[str], report: LossReport) -> Script[list[bytes]]:
+def _unrepaired(nodes: list[str], report: LossReport) -> Script[list[bytes]]:
     """Return the timelines that any node has on its list. One that fails becomes `unknown`."""
     found: set[bytes] = set()
     for node in nodes:
         cursor = b""
         while node not in report.unknown:
-            answer = yield from _call(node, AskUnmended(cursor), Unmended)
-            if not isinstance(answer, Unmended):
+            answer = yield from _call(node, AskUnrepaired(cursor), Unrepaired)
+            if not isinstance(answer, Unrepaired):
                 report.unknown[node] = reason_of(answer)
                 break
             found.update(answer.timelines)

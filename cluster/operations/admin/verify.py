@@ -67,7 +67,7 @@ class VerifySettings:
     doubles up to `pause_max_s`, in all some seconds more than the interval at which replicas compare their progress.
     `patience_s`: how long a replica may fail to respond until the others continue without it. `named`: maximum number
     of differences listed; further ones are only counted. `by_name`: timelines in one request by name, and in one repair
-    order. `mend_patience_s`: time limit for repairing the timelines of a page, after which those that still differ
+    order. `repair_patience_s`: time limit for repairing the timelines of a page, after which those that still differ
     count as not repaired. `trusted`: the node that is right where no majority of its group agrees.
     """
 
@@ -79,7 +79,7 @@ class VerifySettings:
     call_timeout_s: float = 20.0
     named: int = 1_000
     by_name: int = 100
-    mend_patience_s: float = 20.0
+    repair_patience_s: float = 20.0
     trusted: str | None = None
     limits_all_groups: bool = False
 
@@ -151,12 +151,13 @@ async def verify_in_shares(
     *,
     settings: VerifySettings | None = None,
     table: bytes | None = None,
-    mend: bool = False,
+    with_repair: bool = False,
     progress: Callable[[VerifyProgress], None] = lambda _: None,
 ) -> VerifyReport:
     """Compare all replicas of every storage group, side by side. Raises InvalidRequest if groups have one replica.
 
-    `table`: only its timelines; else all, and each bucket's cold links. `mend`: replace what a majority disagrees with.
+    `table`: only its timelines; else all, and each bucket's cold links. `with_repair`: replace what a majority
+    disagrees with.
     """
     routing, settings, began_s = view.routing, settings or VerifySettings(), view.now()
     _require_comparable(routing, settings)
@@ -164,8 +165,8 @@ async def verify_in_shares(
     progress_sum = ProgressSum(lambda done, timelines, found: progress(VerifyProgress(done, buckets, timelines, found)))
     shares = [
         Share(
-            f"{'repair' if mend else 'verify'} of storage group {group}",
-            partial(_verify_share, its.tolist(), settings, table, mend),
+            f"{'repair' if with_repair else 'verify'} of storage group {group}",
+            partial(_verify_share, its.tolist(), settings, table, with_repair),
             routing.storage_nodes(group),
             on_progress=progress_sum.of_share(),
         )
@@ -179,12 +180,12 @@ async def verify_in_shares(
 
 
 async def _verify_share(
-    buckets: Sequence[int], settings: VerifySettings, table: bytes | None, mend: bool, site: Site
+    buckets: Sequence[int], settings: VerifySettings, table: bytes | None, with_repair: bool, site: Site
 ) -> VerifyReport:
     def progress(now: VerifyProgress) -> None:
         site.progress((now.buckets_done, now.timelines, now.found))
 
-    comparison = _Comparison(site.view.routing, settings, table, mend, progress, buckets)
+    comparison = _Comparison(site.view.routing, settings, table, with_repair, progress, buckets)
     if settings.limits_all_groups:
         comparison.rate_portion = site.rate_portion
     return await drive(comparison.run(), site.transport)
@@ -210,14 +211,14 @@ class _Comparison:
         routing: Routing,
         settings: VerifySettings,
         table: bytes | None,
-        mend: bool,
+        with_repair: bool,
         progress: Callable[[VerifyProgress], None],
         buckets: Sequence[int],
     ) -> None:
         self.routing = routing
         self.settings = settings
         self.table = table
-        self.mend = mend
+        self.with_repair = with_repair
         self.progress = progress
         self.rate_portion: Callable[[], float] = lambda: 1.0
         self.report = VerifyReport(buckets=len(buckets))
@@ -398,7 +399,7 @@ class _Comparison:
         compared = len(self._still_here(list(reports)))
         self.report.timelines += compared
         self.report.equal += compared - len(differences)
-        if self.mend:
+        if self.with_repair:
             yield from self._repair(differences)
         for difference in differences:
             if difference.mended:
@@ -466,7 +467,7 @@ class _Comparison:
             yield from bar_from_caches(
                 self.routing.topology, wrong, self.report.stale_caches, self.settings.call_timeout_s
             )
-        ends_s = (yield Sleep(0)) + self.settings.mend_patience_s
+        ends_s = (yield Sleep(0)) + self.settings.repair_patience_s
         now_s, backoff = 0.0, Backoff(self.settings.pause_s, self.settings.pause_max_s)
         while now_s < ends_s and len(self.live) >= 2:
             waiting = [d for d in repairable.values() if not d.mended]

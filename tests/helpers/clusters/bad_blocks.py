@@ -16,7 +16,7 @@ from timetier.cluster.nodes.replica.state.row_kinds import end_of
 from timetier.cluster.nodes.replica.state.rows import meta_key
 from timetier.cluster.nodes.replica.upkeep.gaps import note_gaps
 from timetier.cluster.nodes.storage.rocksdb.engine import RocksEngine
-from timetier.cluster.operations.admin.losses import LossReport, find_losses, mark_mended
+from timetier.cluster.operations.admin.losses import LossReport, find_losses, mark_repaired
 
 from clusters.clocked_cluster import ClockedCluster
 
@@ -125,7 +125,7 @@ async def losses(cluster: ClockedCluster, *, accepts: bool = False) -> LossRepor
     """Do the replicas' part of `timetier repair --accept-loss`, as for timelines on which nothing depends."""
     report = await drive(find_losses(cluster.topology, accepts=accepts), cluster.client)
     if accepts:
-        await drive(mark_mended(cluster.topology, report.unmended), cluster.client)
+        await drive(mark_repaired(cluster.topology, report.unrepaired), cluster.client)
     return report
 
 

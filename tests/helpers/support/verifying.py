@@ -20,10 +20,12 @@ def verify_replicas(
     *,
     settings: VerifySettings | None = None,
     table: bytes | None = None,
-    mend: bool = False,
+    with_repair: bool = False,
     progress: Callable[[VerifyProgress], None] = lambda _: None,
 ) -> Script[VerifyReport]:
     """Do what `verify_in_shares` does, for one group after the other."""
     settings = settings or VerifySettings()
     _require_comparable(routing, settings)
-    return (yield from _Comparison(routing, settings, table, mend, progress, range(routing.topology.buckets)).run())
+    return (
+        yield from _Comparison(routing, settings, table, with_repair, progress, range(routing.topology.buckets)).run()
+    )

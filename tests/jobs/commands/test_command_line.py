@@ -499,7 +499,7 @@ def test_a_table_is_dropped_only_after_a_confirmation(shell: Shell) -> None:
 
 
 @pytest.mark.full
-def test_a_replica_that_was_changed_is_named_by_verify_and_mended_by_repair(shell: Shell) -> None:
+def test_a_replica_that_was_changed_is_named_by_verify_and_repaired_by_repair(shell: Shell) -> None:
     for at in range(3):
         shell.quick("put", "verified", str(at), f"v{at}")
     equal = shell.quick("verify")

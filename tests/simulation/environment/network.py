@@ -92,7 +92,7 @@ class SimNetwork:
         """Lose all frames from `source` to `target`."""
         self._cut.add((source, target))
 
-    def mend(self, source: str, target: str) -> None:
+    def repair(self, source: str, target: str) -> None:
         """End a cut."""
         self._cut.discard((source, target))
 

@@ -6,8 +6,8 @@ from random import Random
 from typing import Any
 
 from timetier.cluster.infra.scripting.drive import drive
-from timetier.cluster.operations.admin.losses import LossReport, find_losses, mark_mended
-from timetier.cluster.operations.backup.salvage.dependents import mend_dependents
+from timetier.cluster.operations.admin.losses import LossReport, find_losses, mark_repaired
+from timetier.cluster.operations.backup.salvage.dependents import repair_dependents
 
 from ..plan import stream
 from ..world import World
@@ -52,9 +52,9 @@ class LossOperator:
     async def _command(self, store: Any, _random: Random, _end: object) -> None:
         topology = store.view.routing.topology
         report = await drive(find_losses(topology, accepts=True), store.transport)
-        mending = await drive(mend_dependents(store.view, report.unmended), store.transport)
-        unmarked = await drive(mark_mended(topology, mending.mended), store.transport)
+        repairs = await drive(repair_dependents(store.view, report.unrepaired), store.transport)
+        unmarked = await drive(mark_repaired(topology, repairs.repaired), store.transport)
         self.report = report
-        self.left = "" if report.ok and not (mending.failed or unmarked) else f"{report}, {mending.failed}, {unmarked}"
-        self._world.trace.note("operator", f"{report}; {mending}")
-        self._world.counters["large values lost with their parts"] += len(mending.lost_items)
+        self.left = "" if report.ok and not (repairs.failed or unmarked) else f"{report}, {repairs.failed}, {unmarked}"
+        self._world.trace.note("operator", f"{report}; {repairs}")
+        self._world.counters["large values lost with their parts"] += len(repairs.lost_items)

@@ -81,7 +81,7 @@ def _note_own_time(core: Core, timelines: list[Timeline], values: list[Value]) -
 
 def next_piece(timeline: Timeline, incoming: IncomingState) -> Fetch:
     """Return the request that continues a state transfer."""
-    first = 0 if timeline.mending else timeline.chosen + 1  # a timeline being mended need not be behind
+    first = 0 if timeline.repairing else timeline.chosen + 1  # a timeline being repaired need not be behind
     return Fetch(timeline.key, first, incoming.expected, incoming.version, incoming.receipts_to)
 
 

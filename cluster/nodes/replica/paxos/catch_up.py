@@ -67,7 +67,7 @@ class CatchUp:
     def keeps_tail(self, timeline: Timeline) -> bool:
         """Return whether a long log tail is needed as it is."""
         is_short = timeline.chosen - timeline.log_low < TRANSFER_TAILS * self.core.settings.log_keep_entries
-        if timeline.mending and (is_short or timeline.incoming is not None):
+        if timeline.repairing and (is_short or timeline.incoming is not None):
             return True  # otherwise the floor would outrun the state that is to replace what is here
         return self.core.tails.keeps(timeline)
 
@@ -155,13 +155,13 @@ class CatchUp:
 
     # ---- the receiver's side
 
-    def mend(self, timeline: Timeline, peer: int, now: float) -> None:
+    def repair(self, timeline: Timeline, peer: int, now: float) -> None:
         """Replace this replica's state of a timeline by that of a peer, even at the same version."""
         incoming = timeline.incoming
-        if timeline.mending and incoming is not None and incoming.sender == peer and now < incoming.patient_until:
+        if timeline.repairing and incoming is not None and incoming.sender == peer and now < incoming.patient_until:
             return  # the transfer is in progress
         self.incoming.forget(timeline)
-        timeline.mending = True
+        timeline.repairing = True
         timeline.asked_until = now + self.core.settings.fetch_timeout_s
         receipts_to = min(timeline.chosen, self._receipts.complete_to(timeline))
         self.core.outbox.send(peer, Fetch(timeline.key, 0, receipts_to=receipts_to))
@@ -186,7 +186,7 @@ class CatchUp:
             return  # a piece of an abandoned transfer, or a duplicate
         timeline.asked_until = 0.0
         if not is_wanted(timeline, message.version):
-            timeline.mending = False
+            timeline.repairing = False
             self.incoming.forget(timeline)
             self._release(timeline, now)
             return
@@ -221,7 +221,7 @@ class CatchUp:
     def _install(self, timeline: Timeline, incoming: IncomingState) -> None:
         """Replace everything known of the timeline up to the state's version, in one write.
 
-        A timeline being mended may have advanced meanwhile: what came after that version stays, and so does what is
+        A timeline being repaired may have advanced meanwhile: what came after that version stays, and so does what is
         promised and accepted.
         """
         assert is_wanted(timeline, incoming.version), "a state never takes a timeline back"
@@ -241,7 +241,7 @@ class CatchUp:
         if not stays:
             self.acceptor.cancel_task(timeline)
         ids = put_state(self.core, timeline, incoming, self.core.wall_us())
-        timeline.mending = False
+        timeline.repairing = False
         self.core.ids.forget(timeline)
         self.core.trim_queue.replaced(key, is_clean=not stays and not is_system(key))
         self.core.held_versions.release(key)

@@ -28,7 +28,7 @@ def is_wanted(timeline: Timeline, version: int) -> bool:
 
     A state from before the floor would bring back rows whose successors were evicted.
     """
-    return version > timeline.chosen or (timeline.mending and version >= max(timeline.floor, 1))
+    return version > timeline.chosen or (timeline.repairing and version >= max(timeline.floor, 1))
 
 
 def add_rows(key: bytes, incoming: IncomingState, rows: list[_Row]) -> None:
@@ -101,7 +101,7 @@ class IncomingStates:
     def stage(self, timeline: Timeline, incoming: IncomingState, *, with_open_entry: bool = False) -> None:
         """Move the rows of a state from memory to its area.
 
-        A timeline that is being mended keeps what came after the state's version, so those rows go there, too.
+        A timeline that is being repaired keeps what came after the state's version, so those rows go there, too.
         """
         engine, key = self._core.engine, timeline.key
         area = incoming.area = incoming.area or self._core.staging.begin()
@@ -140,7 +140,7 @@ class IncomingStates:
         is_of_peer = incoming.sender in self._core.peers  # a move has its own pace, and drops what it has begun
         is_silent = is_of_peer and now >= incoming.patient_until + MAX_SILENCE * self._core.settings.fetch_timeout_s
         if is_silent or not is_wanted(timeline, incoming.version):
-            timeline.mending = False
+            timeline.repairing = False
             self.forget(timeline)
             return
         self.stage(timeline, incoming)  # so that later entries don't add up to a long step

@@ -99,7 +99,7 @@ class ReceiptCopies:
         # Only one request is kept under way: the answer to a repeated one brings nothing new.
         if not is_last and (reached or now >= self._due.get(key, now)):
             self._due[key] = now + core.settings.fetch_timeout_s
-            first = 0 if timeline.mending else timeline.chosen + 1
+            first = 0 if timeline.repairing else timeline.chosen + 1
             core.outbox.send(sender, Fetch(key, first, receipts_to=self.complete_to(timeline)))
         if is_last:
             self._due.pop(key, None)

@@ -292,7 +292,7 @@ class Relearning:
         timeline = core.timelines.to_relearn(key)
         if copy.source != _NOBODY:
             if now >= timeline.asked_until:
-                self._catch_up.mend(timeline, copy.source, now)
+                self._catch_up.repair(timeline, copy.source, now)
             return False
         assert timeline.chosen >= copy.target, "Relearning"
         for votes in copy.adopted:

@@ -21,7 +21,7 @@ def put_state(core: Core, timeline: Timeline, incoming: IncomingState, now_us: i
     """
     engine, key = core.engine, timeline.key
     assert core.is_half_written, "a state and its meta row are one write"
-    stays = incoming.version <= timeline.chosen  # it is being mended, and keeps its later entries
+    stays = incoming.version <= timeline.chosen  # it is being repaired, and keeps its later entries
     for name, row in incoming.rows:
         engine.put(rows_prefix(key) + name, row)
     if incoming.area:
@@ -69,7 +69,7 @@ def _replace_links(core: Core, system: bytes, incoming: IncomingState) -> None:
     core.summaries.invalidate(bucket)
     core.summaries.replaced.add(bucket)
     core.summaries.horizon_moved(bucket)
-    for table in core.summaries.tables_of(bucket):  # a mended state may have the same version
+    for table in core.summaries.tables_of(bucket):  # a repaired state may have the same version
         core.engine.delete(head_key(table_prefix(bucket_prefix(bucket), table)))
     for version in sorted({incoming.version, *incoming.link_versions}):
         _add_task(core, system, version)

@@ -282,7 +282,7 @@ class Reads:
         (asked,) = unpack_i64(message.versions[8 * index : 8 * (index + 1)])
         known = recent.get((digest, asked + 1)) or recent.get((digest, asked))
         timeline = None if known is None else core.timelines.peek(known.timeline)
-        if timeline is None or timeline.last_write_batch > core.durable or timeline.mending or timeline.learned:
+        if timeline is None or timeline.last_write_batch > core.durable or timeline.repairing or timeline.learned:
             return False
         if bucket_of(timeline.key) not in core.owned or core.quarantine.covers(timeline.key):
             return False

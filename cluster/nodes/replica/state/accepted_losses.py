@@ -3,8 +3,8 @@
 | row | value | removed |
 |---|---|---|
 | `Y timeline` | its *fence*: a version below which this replica must not take it back | becomes the next |
-| `Y timeline` | nothing: it is whole again, but what depends on it is not yet mended | by `mark_mended` |
-| `N unmended` | nothing: there are `Y` rows, so that a damaged block may have taken some | with the last of them |
+| `Y timeline` | nothing: it is whole again, but what depends on it is not yet repaired | by `mark_repaired` |
+| `N unrepaired` | nothing: there are `Y` rows, so that a damaged block may have taken some | with the last of them |
 | `N unsaved` | nothing: the files that were set aside may have rows that no replica has | with those files |
 """
 
@@ -14,14 +14,14 @@ from collections.abc import Sequence
 from itertools import islice
 
 from ....base.support.key_ranges import KeyRange
-from ....model.messages import Unmended
+from ....model.messages import Unrepaired
 from ....model.timelines.version_bases import LEAST_BASE
 from .core import Core
 from .engine import NAME, Engine
 from .row_kinds import ACCEPTED_LOSS, FACT, META, end_of
 from .rows import VERSION_BYTES, chosen_in
 
-UNMENDED_KEY = FACT + b"unmended"
+UNREPAIRED_KEY = FACT + b"unmended"
 UNSAVED_KEY = FACT + b"unsaved"
 LEAST_FENCE = LEAST_BASE  # so a version shows whether it has jumped, after a loss or after a restore
 NO_FENCE = b""
@@ -53,7 +53,7 @@ def _note_whether_any(engine: Engine) -> bool:
     """Return whether there are `Y` rows, and remove the fact that says so if not."""
     has_any = next(engine.scan(ACCEPTED_LOSS, end_of(ACCEPTED_LOSS)), None) is not None
     if not has_any:
-        engine.delete(UNMENDED_KEY)
+        engine.delete(UNREPAIRED_KEY)
     return has_any
 
 
@@ -61,7 +61,7 @@ class AcceptedLosses:
     """The record of one replica. `has_any`: whether it has a timeline."""
 
     def __init__(self, core: Core) -> None:
-        self.has_any = core.engine.get(UNMENDED_KEY) is not None
+        self.has_any = core.engine.get(UNREPAIRED_KEY) is not None
         self._core = core
 
     def fence(self, key: bytes, version: int) -> None:
@@ -69,7 +69,7 @@ class AcceptedLosses:
         assert version >= LEAST_FENCE and self._core.quarantine.has_lost(key), "An accepted timeline jumps"
         engine = self._core.engine
         engine.put(UNSAVED_KEY, b"")
-        engine.put(UNMENDED_KEY, b"")
+        engine.put(UNREPAIRED_KEY, b"")
         engine.put(ACCEPTED_LOSS + key, version.to_bytes(VERSION_BYTES))
         self.has_any = True
 
@@ -82,14 +82,14 @@ class AcceptedLosses:
         """Record in the pending batch that a timeline with a fence is whole again."""
         self._core.engine.put(ACCEPTED_LOSS + key, NO_FENCE)
 
-    def unmended(self, cursor: bytes) -> Unmended:
-        """Return the next timelines that are served again, and whose dependents are not yet mended."""
+    def unrepaired(self, cursor: bytes) -> Unrepaired:
+        """Return the next timelines that are served again, and whose dependents are not yet repaired."""
         rows = self._core.engine.scan(ACCEPTED_LOSS + cursor, end_of(ACCEPTED_LOSS))
         keys = [row[NAME][1:] for row in islice(rows, TIMELINES_PER_LIST + 1)]
         following = keys.pop() if len(keys) > TIMELINES_PER_LIST else b""
-        return Unmended([key for key in keys if not self._core.quarantine.has_lost(key)], following)
+        return Unrepaired([key for key in keys if not self._core.quarantine.has_lost(key)], following)
 
-    def mark_mended(self, keys: list[bytes]) -> None:
+    def mark_repaired(self, keys: list[bytes]) -> None:
         """Take timelines out of the record, except those that are lost: they have yet to change."""
         if not self.has_any:
             return

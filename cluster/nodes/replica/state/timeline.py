@@ -234,7 +234,6 @@ class Timeline:
         "log_bytes",
         "log_low",
         "log_split",
-        "mending",
         "newest",
         "noted",
         "open_bytes",
@@ -242,6 +241,7 @@ class Timeline:
         "promised",
         "proposal",
         "record",
+        "repairing",
         "settles",
         "stamp",
         "waiting",
@@ -302,7 +302,7 @@ class Timeline:
         self.held: tuple[int, Prepare | Accept] | None = None  # a message about a later entry, with its sender
         self.asked_until = 0.0  # until then it waits for what it has asked a peer for, and does not ask again
         self.incoming: IncomingState | None = None  # a whole state that arrives in pieces
-        self.mending = False  # its state is to be replaced, even by one of the same version
+        self.repairing = False  # its state is to be replaced, even by one of the same version
 
         # The greatest version that cold links rely on, as of version `linked_at` of the bucket's system timeline.
         self.linked = 0

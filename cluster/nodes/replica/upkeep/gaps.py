@@ -13,7 +13,7 @@ derive by itself. No boot begins between the two.
 | bounds for the sink, directories of links | deleted for their buckets, and derived again when they are needed |
 | journal | cut: peers compare all timelines, and so do clients |
 | queue of visits | all timelines are visited |
-| accepted losses | each timeline there whose version has jumped counts as not yet mended |
+| accepted losses | each timeline there whose version has jumped counts as not yet repaired |
 | facts | taken from their spare copy, except for those of journal and queue |
 | archive | none: nothing depends on its presence |
 | changes kept for consumers | none: they ask another replica |
@@ -30,7 +30,7 @@ from ....base.support.key_ranges import KeyRange, covers, only, union, within
 from ....model.keys import is_system
 from ....model.messages import ABOVE_ALL, ERASE, WIPE
 from ..state import row_kinds as kinds
-from ..state.accepted_losses import UNMENDED_KEY, record_again
+from ..state.accepted_losses import UNREPAIRED_KEY, record_again
 from ..state.core import Core
 from ..state.engine import NAME
 from ..state.journal import cut_journal_below
@@ -69,7 +69,7 @@ def note_gaps(engine: CopiedEngine, gaps: Sequence[KeyRange], facts: Mapping[byt
     names = _lost(gaps, Damage.LOSES_NAMES)
     save_lost(engine, also_lost(decode_lost(facts.get(LOST_KEY)), items=items, votes=votes, names=names))
     open_gaps = _hit(gaps, kinds.JOURNAL)
-    if UNMENDED_KEY in facts:
+    if UNREPAIRED_KEY in facts:
         open_gaps += _hit(gaps, kinds.ACCEPTED_LOSS)
     open_gaps += [(kind, end_of(kind)) for kind in (*_OF_STAGING, kinds.TRIM_QUEUE, kinds.FACT) if _hit(gaps, kind)]
     for kind in (*_DERIVED, *_OF_TASKS):

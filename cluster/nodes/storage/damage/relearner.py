@@ -51,7 +51,7 @@ PAUSE_PER_PASS = 10
 LONGEST_PATIENCE_S = 160.0
 NO_ACTION = 0
 
-_UNMENDED = (
+_UNREPAIRED = (
     "a loss of timelines was accepted, but what depends on them is not yet mended: "
     "run `timetier repair --accept-loss` again"
 )
@@ -111,9 +111,9 @@ class Relearner:
         return named + [f"unknown timelines of bucket {bucket}" for bucket in self._left.buckets[:ALARMS_SHOWN]]
 
     def alarms(self, replica: Replica) -> list[str]:
-        """Return an alarm if anything is lost, or is accepted and not yet mended."""
+        """Return an alarm if anything is lost, or is accepted and not yet repaired."""
         if not replica.core.quarantine.lost:
-            return [_UNMENDED] if replica.relearning.accepted.has_any else []
+            return [_UNREPAIRED] if replica.relearning.accepted.has_any else []
         said = "it has lost timelines in a damaged block, and votes on all others"
         if self._left is None or not (subjects := self.subjects(replica)):
             return [f"{said}. It copies them from its peers"]

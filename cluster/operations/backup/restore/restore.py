@@ -35,7 +35,7 @@ import msgspec
 
 from ....access.chunks.notes import unannounced_request, write_notes
 from ....access.consumers.erasure_copies import distrust_copies
-from ....access.large.mending import mend_large_values
+from ....access.large.repair import repair_large_values
 from ....access.requests.reads_and_writes import write
 from ....errors import Corrupt, InvalidRequest, TimeTierError, Unavailable
 from ....infra.scripting.drive import drive
@@ -222,7 +222,7 @@ class _RestoreRun:
             await self._inherit_folders(self.manifest.folders)
         for timeline in await asyncio.to_thread(self._with_doubtful_parts):
             # Parts whose manifest is lost would never be erased. The backup has no head that lacks parts.
-            await drive(mend_large_values(self.view, timeline, lambda _: None), self.transport)
+            await drive(repair_large_values(self.view, timeline, lambda _: None), self.transport)
         if self.view.has_several_groups:  # workers may have marked the buckets of the empty cluster
             await drive(distrust_copies(self.view), self.transport)
         return await drive(release_groups(self.view, self.manifest), self.transport)

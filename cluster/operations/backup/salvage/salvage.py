@@ -1,6 +1,6 @@
 """Makes a backup from survivors consistent before its manifest is written, and says what it lacks. All of it blocks.
 
-A survivor may lag, and by another amount on each timeline. What a restored cluster could not serve is mended:
+A survivor may lag, and by another amount on each timeline. What a restored cluster could not serve is repaired:
 
 | found | would be | becomes |
 |---|---|---|
@@ -73,7 +73,7 @@ _ROW_BYTES = 100  # memory for a row, in addition to its bytes
 
 @dataclass
 class Salvage:
-    """Mends the parts of `_manifest`, and replaces it. `_gone`: by cold file, why it is not in the backup."""
+    """Repairs the parts of `_manifest`, and replaces it. `_gone`: by cold file, why it is not in the backup."""
 
     _target: Target
     _manifest: Manifest
@@ -132,13 +132,13 @@ class Salvage:
         for part in self._manifest.parts:
             yield from read_part(self._target, part, self._manifest.buckets)
 
-    def _rewrite(self, buckets: Set[int], mend: Callable[[TimelineState], Iterable[TimelineState]]) -> None:
+    def _rewrite(self, buckets: Set[int], repair: Callable[[TimelineState], Iterable[TimelineState]]) -> None:
         """Replace the parts that have anything of these buckets."""
         parts = list(self._manifest.parts)
         for at, part in enumerate(parts):
             if buckets and buckets & buckets_in(self._target, part):
                 states = read_part(self._target, part, self._manifest.buckets)
-                parts[at] = self._write_part([mended for state in states for mended in mend(state)])
+                parts[at] = self._write_part([repaired for state in states for repaired in repair(state)])
                 self._remove(part)
         self._set_parts(parts)
 
@@ -244,7 +244,7 @@ class Salvage:
         if links := {link.key: link for link in links_of(state)}:
             for at, name in enumerate(state.row_keys):
                 if link := links.get(name[:-VERSION_BYTES]):
-                    state.rows[at] = self._mended_row(link, state.rows[at])
+                    state.rows[at] = self._repaired_row(link, state.rows[at])
         if version := self._raised.get(state.timeline):
             state.version, state.request_ids = version, []  # a log has no gaps
         if version or state.timeline in self._incomplete:
@@ -253,15 +253,15 @@ class Salvage:
         if not state.more:
             yield from self._added.get(state.timeline, ())
 
-    def _mended_row(self, link: Link, row: bytes) -> bytes:
-        mended = self._without_gone(link)
-        if mended is not None and (nameless := self._nameless.get(link.bucket)):
-            mended = _without_owners(mended, nameless)
-        if mended is link:
+    def _repaired_row(self, link: Link, row: bytes) -> bytes:
+        repaired = self._without_gone(link)
+        if repaired is not None and (nameless := self._nameless.get(link.bucket)):
+            repaired = _without_owners(repaired, nameless)
+        if repaired is link:
             return row
-        if mended is None or not mended.owners:
+        if repaired is None or not repaired.owners:
             return encode_row(written_of(row), DELETE, b"")
-        return encode_row(written_of(row), PUT, encode_link(mended))
+        return encode_row(written_of(row), PUT, encode_link(repaired))
 
     # ------------------------------------------------------------ large values
 

@@ -114,7 +114,7 @@ class StateStore:
 
     def _write(self, state: bytes) -> None:
         with self.folder.entered() as anchor:
-            with suppress(FileNotFoundError, Refused):  # then the write mends it
+            with suppress(FileNotFoundError, Refused):  # then the write repairs it
                 if read_state(anchor / self._path.name).cluster_id != self.data.cluster_id:
                     raise FolderLost.at(self.folder.path)  # it was emptied and filled again
             write_state(anchor / self._path.name, state)

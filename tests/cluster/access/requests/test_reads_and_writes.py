@@ -551,7 +551,7 @@ def test_reads_are_repeated_until_the_deadline_and_end_as_unavailable(outcome: i
 
 
 @pytest.mark.parametrize(("outcome", "kind"), [(INVALID, InvalidRequest), (CORRUPT, Corrupt)])
-def test_reads_that_no_repetition_can_mend_end_at_once(outcome: int, kind: type[TimeTierError]) -> None:
+def test_reads_that_no_repetition_can_repair_end_at_once(outcome: int, kind: type[TimeTierError]) -> None:
     hand = Hand()
     assert type(read_one(hand, lambda call: found(call, outcome))) is kind
     assert len(hand.calls) == 1

@@ -117,7 +117,7 @@ def test_a_stream_is_checked_as_far_as_its_memory_reaches_and_can_go_on(table):
     assert table.write(iter([*many(), ("ann", DAY_US, b"too far")])) == 61
 
 
-def test_a_time_of_day_without_a_zone_is_refused_with_the_call_that_mends_it(table):
+def test_a_time_of_day_without_a_zone_is_refused_with_the_call_that_repairs_it(table):
     times = pd.Series([*pd.date_range("2023-11-01", periods=60), pd.Timestamp("2024-01-15 09:00")])
     frame = pd.DataFrame({"owner": "ann", "timestamp": times, "id": "i", "value": "tea"})
     arrow, polars = pa.table(frame), pl.from_pandas(frame)

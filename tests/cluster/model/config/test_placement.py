@@ -75,7 +75,7 @@ def test_a_node_with_a_place_keeps_it_whatever_there_is_today() -> None:
     assert {grown[f"storage-2-{replica}"].host for replica in range(3)} & {"a1", "b1", "c1"} == set()
 
 
-def test_a_zone_without_a_machine_is_named_with_the_command_that_mends_it() -> None:
+def test_a_zone_without_a_machine_is_named_with_the_command_that_repairs_it() -> None:
     with pytest.raises(ConfigError) as caught:
         place_nodes(zones_of(ABC), node_names(1), one_machine_each(["a", "c"]), {})
     assert "storage-0-1 belongs in zone 'b'" in caught.value.message

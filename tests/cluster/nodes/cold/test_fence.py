@@ -41,7 +41,7 @@ def test_a_lower_epoch_than_one_that_was_heard_of_is_refused_for_ever(tmp_path: 
 
 
 @pytest.mark.parametrize("text", [b"", b"7", b"7 00000000", b"x y", b"\xff\xff"])
-def test_a_damaged_epoch_counts_as_none_and_the_next_run_mends_it(tmp_path: Path, text: bytes) -> None:
+def test_a_damaged_epoch_counts_as_none_and_the_next_run_repairs_it(tmp_path: Path, text: bytes) -> None:
     (tmp_path / EPOCH_FILE).write_bytes(text)
     fence = EpochFence(SystemFiles(), tmp_path)
     assert fence.epoch == 0

@@ -41,7 +41,7 @@ from timetier.cluster.model.messages import (
     unpack_i64,
     unpack_u32,
 )
-from timetier.cluster.nodes.cold import repair as mending_module
+from timetier.cluster.nodes.cold import repair as repairing_module
 from timetier.cluster.nodes.cold import repair_queue as repairs_module
 from timetier.cluster.nodes.cold import service as service_module
 from timetier.cluster.nodes.cold.service import ColdService
@@ -203,7 +203,7 @@ def test_repair_never_takes_damaged_bytes_of_a_peer(tmp_path: Path) -> None:
 def test_a_missing_or_truncated_file_is_copied_whole(
     tmp_path: Path, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mending_module, "_RUN_BYTES", 1_000)
+    monkeypatch.setattr(repairing_module, "_RUN_BYTES", 1_000)
 
     async def body(group: Group) -> None:
         await group.write("a.arrow", DATA)

@@ -27,7 +27,7 @@ from timetier.cluster.nodes.replica.state import accepted_losses
 from timetier.cluster.nodes.replica.state import row_kinds as kinds
 from timetier.cluster.nodes.replica.state.accepted_losses import LEAST_FENCE
 from timetier.cluster.nodes.replica.state.rows import log_key, prefix_end, rows_prefix
-from timetier.cluster.operations.admin.losses import find_losses, mark_mended
+from timetier.cluster.operations.admin.losses import find_losses, mark_repaired
 
 pytestmark = pytest.mark.long
 
@@ -351,7 +351,7 @@ def test_old_links_are_refused_before_anything_is_changed_and_no_live_file_goes(
         for report in reports:
             assert "links to the cold blocks of bucket 1" in report.refusal
             assert "--from-survivors" in report.refusal
-            assert not (report.ok or report.unmended)
+            assert not (report.ok or report.unrepaired)
 
     play(tmp_path, steps)
 
@@ -367,7 +367,7 @@ def test_a_single_replica_that_has_lost_meta_rows_is_refused(tmp_path: Path) -> 
     play(tmp_path, steps, replicas=1)
 
 
-def test_accepted_timelines_are_listed_until_they_are_marked_as_mended(
+def test_accepted_timelines_are_listed_until_they_are_marked_as_repaired(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(accepted_losses, "TIMELINES_PER_LIST", 2)
@@ -388,11 +388,11 @@ def test_accepted_timelines_are_listed_until_they_are_marked_as_mended(
         await start_all(cluster)
 
         report = await cluster.run(find_losses(cluster.topology, accepts=True))
-        assert (report.accepted, report.unmended) == ([], keys)
-        assert not await cluster.run(mark_mended(cluster.topology, keys[:3]))
-        assert (await losses(cluster)).unmended == keys[3:]
+        assert (report.accepted, report.unrepaired) == ([], keys)
+        assert not await cluster.run(mark_repaired(cluster.topology, keys[:3]))
+        assert (await losses(cluster)).unrepaired == keys[3:]
         assert all("--accept-loss` again" in alarm_of(cluster, node) for node in (A, B))
-        assert not await cluster.run(mark_mended(cluster.topology, keys[3:]))
+        assert not await cluster.run(mark_repaired(cluster.topology, keys[3:]))
         await cluster.restart(*REPLICAS)
         assert not any(alarm_of(cluster, node) for node in REPLICAS)
 

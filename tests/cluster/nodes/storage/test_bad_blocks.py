@@ -114,7 +114,7 @@ def test_a_bad_bit_beside_a_lost_disk_stops_neither_the_group_nor_the_rejoin(
     play(tmp_path, steps)
 
 
-def test_scrubbing_finds_damage_on_all_replicas_and_each_mends_its_own(
+def test_scrubbing_finds_damage_on_all_replicas_and_each_repairs_its_own(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     configure(monkeypatch, scrub_every=60.0)
@@ -208,7 +208,7 @@ def test_timelines_whose_meta_rows_two_replicas_lack_are_named_and_hold_up_no_ot
         report = await losses(cluster, accepts=True)
         assert "--from-survivors" in report.refusal, "the third may never have heard of some timelines"
         assert owners_in(report.lost[A].timelines) == named
-        assert not report.unmended
+        assert not report.unrepaired
 
     play(tmp_path, steps)
 

@@ -76,7 +76,7 @@ def largest_tables(folder: Path) -> list[Path]:
     return sorted(folder.glob("*.sst"))[:2]
 
 
-def mend(folder: Path) -> int:
+def repair(folder: Path) -> int:
     """Cut out tables until all rows can be read. Return how often that was needed."""
     for cuts in range(3):
         try:
@@ -112,7 +112,7 @@ def test_a_bad_block_costs_the_timelines_in_it_and_brings_back_no_other_row(tmp_
     tables = [largest_tables(tmp_path)[at] for at in which]
     for number, table in enumerate(tables, 1):
         flip(table, number * table.stat().st_size // 3)
-    assert mend(tmp_path) == 1
+    assert repair(tmp_path) == 1
     assert 0 < len(lost_timelines(tmp_path, rows)) < len(which) * TIMELINES / 6
     assert sorted(one.name for one in (tmp_path / "damaged").iterdir()) == [table.name for table in tables]
 
@@ -126,7 +126,7 @@ def test_a_bit_may_flip_in_any_part_of_a_table(tmp_path: Path, seed: int) -> Non
         size = table.stat().st_size
         flip(table, size - random.randint(1, random.choice([size, 4_000, 1_200, 53])))
         flipped.add(table.name)
-    cuts = mend(tmp_path)
+    cuts = repair(tmp_path)
     lost, dropped = lost_timelines(tmp_path, rows), {table.name for table in tmp_path.glob("damaged/*")}
     assert dropped <= flipped and (cuts or not dropped), "only damaged tables are cut out"
     assert dropped or not lost, "a bit that is corrected, or that no read notices, costs nothing"
@@ -143,7 +143,7 @@ def test_one_bit_behind_the_rows_is_corrected_before_anything_is_cut(
     if beside_bad_block:
         flip(other, other.stat().st_size // 3)
         assert cut_out(tmp_path, other.name, opener(tmp_path, is_damaged=True), lambda: None)
-    mend(tmp_path)
+    repair(tmp_path)
     assert [one.name for one in tmp_path.glob("damaged/*")] == [other.name] * beside_bad_block
     assert len(lost_timelines(tmp_path, rows)) <= beside_bad_block * TIMELINES / 6
 
@@ -156,7 +156,7 @@ def test_a_table_is_found_that_the_error_does_not_name(tmp_path: Path) -> None:
     with pytest.raises(Corrupt, match="properties unsorted") as raised:
         opener(tmp_path)()
     assert table.name not in str(raised.value)
-    assert mend(tmp_path) == 1
+    assert repair(tmp_path) == 1
     assert [one.name for one in (tmp_path / "damaged").iterdir()] == [table.name]
     lost_timelines(tmp_path, rows)
 
@@ -167,10 +167,10 @@ def test_facts_in_a_bad_block_come_from_their_spare_copy_or_nothing_is_cut(tmp_p
     flip(table, 10)
     flip(tmp_path / SPARE_FILE, 12)
     with pytest.raises(Corrupt, match="so is their spare copy"):
-        mend(tmp_path)
+        repair(tmp_path)
     assert table.exists()
     flip(tmp_path / SPARE_FILE, 12)
-    assert mend(tmp_path) == 1
+    assert repair(tmp_path) == 1
     assert len(lost_timelines(tmp_path, rows)) < TIMELINES / 6
 
 
@@ -180,7 +180,7 @@ def test_the_spare_copy_does_not_vouch_for_the_votes_of_lost_timelines(tmp_path:
     with closing(opener(tmp_path)()) as engine:
         save_lost(engine, Lost(items=[earlier]))
     flip(table, 10)
-    assert mend(tmp_path) == 1
+    assert repair(tmp_path) == 1
     with closing(opener(tmp_path)()) as engine:
         assert earlier in read_lost(engine).votes
 

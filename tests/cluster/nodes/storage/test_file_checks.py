@@ -1,4 +1,4 @@
-"""The checks of a database's files: they cover every byte, read the disk, and mend what a checksum gives away."""
+"""The checks of a database's files: they cover every byte, read the disk, and repair what a checksum gives away."""
 
 from __future__ import annotations
 

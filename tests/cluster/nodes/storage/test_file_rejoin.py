@@ -438,7 +438,7 @@ def test_a_copy_resumes_after_the_learner_was_killed_at_any_step(
 def test_a_wrong_timeline_of_the_donor_is_an_alarm_and_no_majority(tmp_path: Path) -> None:
     async def scenario(group: RejoiningGroup) -> None:
         async def repair(trusted: str | None) -> Any:
-            script = verify_replicas(group.view.routing, settings=VerifySettings(trusted=trusted), mend=True)
+            script = verify_replicas(group.view.routing, settings=VerifySettings(trusted=trusted), with_repair=True)
             return await drive(script, group.client)
 
         key, *_ = await group.fill(range(2))

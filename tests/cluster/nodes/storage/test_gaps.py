@@ -14,7 +14,7 @@ from clusters.clocked_cluster import ClockedCluster, play
 from timetier.cluster.model.keys import item_key
 from timetier.cluster.model.messages import PUT, Value
 from timetier.cluster.nodes.replica.state import row_kinds as kinds
-from timetier.cluster.nodes.replica.state.accepted_losses import UNMENDED_KEY
+from timetier.cluster.nodes.replica.state.accepted_losses import UNREPAIRED_KEY
 from timetier.cluster.nodes.replica.state.lost_timelines import read_lost
 from timetier.cluster.nodes.replica.state.receipts import KEYED_KEY
 from timetier.cluster.nodes.replica.state.row_kinds import end_of
@@ -129,7 +129,7 @@ def test_only_what_peers_send_of_lost_timelines_counts_as_relearned(tmp_path: Pa
 @pytest.mark.parametrize("kind", kinds.TRAITS)
 def test_damage_to_each_kind_of_row_is_recorded_unless_nothing_depends_on_it(tmp_path: Path, kind: bytes) -> None:
     with closing(RocksEngine(tmp_path / "engine", create=True, cache_mb=8, write_buffer_mb=4)) as engine:
-        note_gaps(engine, [(kind, end_of(kind))], {KEYED_KEY: b"", UNMENDED_KEY: b""})
+        note_gaps(engine, [(kind, end_of(kind))], {KEYED_KEY: b"", UNREPAIRED_KEY: b""})
         is_recorded = bool(read_lost(engine) or msgspec.msgpack.decode(engine.get(GAPS_KEY) or b""))
     assert is_recorded == (kind not in (kinds.ARCHIVE, kinds.KEPT))
 

@@ -548,7 +548,7 @@ QUESTIONS: dict[str, tuple[Any, str, Callable[[OpenTiers], Message]]] = {
     "restored": (restores, "_all_ids", lambda _: AskRestored("", 0)),
     "accepted": (Acceptor, "accepted_value", lambda tiers: AskAccepted(cores(tiers)[1].boot_id, 0, b"")),
     "copy": (CatchUp, "on_fetch", lambda _: CopyEntries([Fetch(BAD, 1)])),
-    "mend": (CatchUp, "mend", lambda _: RepairTimelines([BAD], 1)),
+    "repair": (CatchUp, "repair", lambda _: RepairTimelines([BAD], 1)),
 }
 
 

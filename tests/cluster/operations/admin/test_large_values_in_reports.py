@@ -54,7 +54,7 @@ def test_tables_tiers_and_verify(tmp_path: Path) -> None:
         engine = replica.core.engine
         prefix = rows_prefix(parts_timeline(timeline_of(cluster, "a")))
         engine.delete(next(engine.scan(prefix, prefix_end(prefix), reverse=True))[0])
-        (found,) = (await cluster.run(verify_replicas(view.routing, table=b"t", mend=True))).differences
+        (found,) = (await cluster.run(verify_replicas(view.routing, table=b"t", with_repair=True))).differences
         assert (found.table, found.owner, found.in_large_values, found.mended) == (b"t", b"a", True, True)
 
     play(tmp_path, steps)

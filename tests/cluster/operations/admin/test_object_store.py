@@ -183,7 +183,7 @@ async def restart_cold_nodes(tiers: ThreeTiers, folder: Path) -> None:
 
 
 @pytest.mark.parametrize("harm", ["lost", "cut short", "flipped"])
-def test_damage_stays_known_until_a_backup_mends_it(tmp_path: Path, harm: str) -> None:
+def test_damage_stays_known_until_a_backup_repairs_it(tmp_path: Path, harm: str) -> None:
     async def body(tiers: ThreeTiers) -> None:
         objects, backups = tiers.storage.objects, Target.of(str(tmp_path / "backups"))
         access = tiers.store.view, tiers.store.transport, backups

@@ -38,7 +38,7 @@ def test_after_a_repair_the_cache_has_the_right_value(tmp_path, monkeypatch):
     async def steps(cluster):
         owner, _ = await plant(cluster, [b"100 EUR"])
         assert [await cluster.values(owner) for _ in range(3)] == [[b"900 EUR"]] * 3
-        report = await cluster.run(verify_replicas(cluster.store.view.routing, mend=True))
+        report = await cluster.run(verify_replicas(cluster.store.view.routing, with_repair=True))
         assert (report.ok, report.mended, await cluster.values(owner)) == (True, 1, [b"100 EUR"])
         await asyncio.sleep(31)
         assert await cluster.values(owner) == [b"100 EUR"] and len(cluster.nodes[CACHE]._cache) == 1
@@ -50,7 +50,7 @@ def test_a_cache_node_that_has_not_heard_of_a_repair_is_named(tmp_path):
     async def steps(cluster):
         await plant(cluster, [b"100 EUR"])
         await cluster.stop_nodes(CACHE)
-        report = await cluster.run(verify_replicas(cluster.store.view.routing, mend=True))
+        report = await cluster.run(verify_replicas(cluster.store.view.routing, with_repair=True))
         assert report.mended == 1 and f"`timetier restart {CACHE}`" in _summary_text(report)
         assert "all replicas are equal" not in _summary_text(report)
 

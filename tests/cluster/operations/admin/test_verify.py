@@ -1,4 +1,4 @@
-"""The comparison of replicas, against replicas that answer by hand: pages, races, silence, majorities, mending."""
+"""The comparison of replicas, against replicas that answer by hand: pages, races, silence, majorities, repairing."""
 
 from __future__ import annotations
 
@@ -98,9 +98,11 @@ class Group:
         self.mended: list[RepairTimelines] = []
         self.told: list[VerifyProgress] = []
 
-    def run(self, *, mend: bool = False, table: bytes | None = None, **settings: Any) -> VerifyReport:
+    def run(self, *, with_repair: bool = False, table: bytes | None = None, **settings: Any) -> VerifyReport:
         chosen = VerifySettings(**settings)
-        script = verify_replicas(ROUTING, settings=chosen, table=table, mend=mend, progress=self.told.append)
+        script = verify_replicas(
+            ROUTING, settings=chosen, table=table, with_repair=with_repair, progress=self.told.append
+        )
         return play_script(script, self._do)
 
     def _do(self, effect: list[Call] | Sleep) -> Any:
@@ -233,7 +235,7 @@ def test_where_all_differ_all_are_named_and_nothing_is_touched() -> None:
     group = Group(alike([ALICE]))
     for number, node in enumerate(group.nodes):
         node.has[ALICE] = (3, 0, b"%d" % number)
-    report = group.run(mend=True)
+    report = group.run(with_repair=True)
     (difference,) = report.differences
     assert (difference.kind, difference.outliers, difference.mended) == (DIFFERS, (), None)
     assert difference.in_words() == "all replicas differ"
@@ -276,12 +278,12 @@ def test_a_replica_that_comes_back_within_patience_is_compared() -> None:
     assert group.run().ok
 
 
-def test_what_differs_is_mended_from_the_majority_and_compared_again() -> None:
+def test_what_differs_is_repaired_from_the_majority_and_compared_again() -> None:
     group = Group(alike(MANY))
     for name in MANY[:10]:
         group.nodes[2].has[name] = (3, 0, b"changed")
     del group.nodes[1].has[MANY[20]]
-    report = group.run(mend=True)
+    report = group.run(with_repair=True)
     assert report.ok
     assert (report.mended, report.equal, report.differing) == (11, 100, 0)
     assert all(d.mended for d in report.differences)
@@ -290,7 +292,7 @@ def test_what_differs_is_mended_from_the_majority_and_compared_again() -> None:
     assert group.run().ok
 
 
-def test_what_can_not_be_mended_is_left_and_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_can_not_be_repaired_is_left_and_said(monkeypatch: pytest.MonkeyPatch) -> None:
     group = Group(alike([ALICE]))
     wrong = (3, 0, b"changed")
     group.nodes[2].has[ALICE] = wrong
@@ -299,7 +301,7 @@ def test_what_can_not_be_mended_is_left_and_said(monkeypatch: pytest.MonkeyPatch
         group.nodes[2].has[ALICE] = wrong
 
     group.nodes[2].before = stay
-    report = group.run(mend=True)
+    report = group.run(with_repair=True)
     assert [(d.kind, d.mended) for d in report.differences] == [(DIFFERS, False)]
     assert (report.mended, report.differing) == (0, 1)
     assert not report.ok

@@ -1,4 +1,4 @@
-"""Comparing and mending replicas that are real storage services over RocksDB."""
+"""Comparing and repairing replicas that are real storage services over RocksDB."""
 
 from __future__ import annotations
 
@@ -61,9 +61,11 @@ class Writer:
         await asyncio.gather(*(self.write(t, bytes((DELETE,)), [item_key(2)], [b""]) for t in TIMELINES[::3]))
 
 
-async def compare(cluster: StorageCluster, *, mend: bool = False, patience_s: float = 2.0) -> VerifyReport:
+async def compare(cluster: StorageCluster, *, with_repair: bool = False, patience_s: float = 2.0) -> VerifyReport:
     settings = VerifySettings(patience_s=patience_s)
-    return await drive(verify_replicas(Routing(cluster.topology), settings=settings, mend=mend), cluster.client)
+    return await drive(
+        verify_replicas(Routing(cluster.topology), settings=settings, with_repair=with_repair), cluster.client
+    )
 
 
 async def behind_its_back(cluster: StorageCluster, number: int, change: Callable[[RocksEngine], None]) -> None:
@@ -151,7 +153,7 @@ def test_equal_replicas_are_found_equal_while_writes_go_on(tmp_path: Path) -> No
 
 
 @pytest.mark.long
-def test_what_was_changed_or_lost_in_one_replica_is_named_and_mended(tmp_path: Path) -> None:
+def test_what_was_changed_or_lost_in_one_replica_is_named_and_repaired(tmp_path: Path) -> None:
     async def body() -> None:
         async with StorageCluster(tmp_path, CONFIG) as cluster:
             writer = Writer(cluster)
@@ -170,7 +172,7 @@ def test_what_was_changed_or_lost_in_one_replica_is_named_and_mended(tmp_path: P
             assert not report.ok
 
             async with writing(writer, TIMELINES[10:14]) as versions:
-                mended = await compare(cluster, mend=True)
+                mended = await compare(cluster, with_repair=True)
                 assert mended.ok, mended
                 assert mended.mended == len(damage)
                 await wait_for(lambda: bool(versions), "writes that went on")
@@ -180,7 +182,7 @@ def test_what_was_changed_or_lost_in_one_replica_is_named_and_mended(tmp_path: P
 
 
 @pytest.mark.long
-def test_a_timeline_that_is_written_all_the_time_is_mended_too(tmp_path: Path) -> None:
+def test_a_timeline_that_is_written_all_the_time_is_repaired_too(tmp_path: Path) -> None:
     async def body() -> None:
         async with StorageCluster(tmp_path, CONFIG) as cluster:
             writer = Writer(cluster)
@@ -190,7 +192,7 @@ def test_a_timeline_that_is_written_all_the_time_is_mended_too(tmp_path: Path) -
                 report = await compare(cluster)
                 assert [(d.timeline, d.kind, d.outliers) for d in report.differences] == [(VICTIM, DIFFERS, (1,))]
                 before = len(versions)
-                mended = await compare(cluster, mend=True)
+                mended = await compare(cluster, with_repair=True)
                 assert mended.ok, mended
                 await wait_for(lambda: len(versions) > before, "writes that went on")
             assert (await compare(cluster)).ok
@@ -209,7 +211,7 @@ def test_a_timeline_that_one_replica_lacks_is_found_and_fetched(tmp_path: Path) 
             await behind_its_back(cluster, 2, lose_timeline(VICTIM))
             first = await compare(cluster)
             assert first.ok or [(d.timeline, d.kind, d.outliers) for d in first.differences] == [(VICTIM, BEHIND, (2,))]
-            assert (await compare(cluster, mend=True)).ok
+            assert (await compare(cluster, with_repair=True)).ok
             replicas = [service._life_cycle.replica for service in cluster.services.values()]
             assert len({replica.core.timelines.of(VICTIM).chosen for replica in replicas if replica is not None}) == 1
 
@@ -224,7 +226,7 @@ def test_where_all_three_differ_they_are_left_alone(tmp_path: Path) -> None:
             await behind_its_back(cluster, 0, flip(VICTIM))
             await behind_its_back(cluster, 1, lose_row(VICTIM))
             before = await compare(cluster)
-            report = await compare(cluster, mend=True)
+            report = await compare(cluster, with_repair=True)
             for found in (before, report):
                 (difference,) = found.differences
                 assert (difference.timeline, difference.kind) == (VICTIM, DIFFERS)
@@ -241,8 +243,8 @@ def test_a_replica_that_is_down_is_said_and_is_no_success(tmp_path: Path) -> Non
         async with StorageCluster(tmp_path, CONFIG) as cluster:
             await Writer(cluster).fill()
             await cluster.stop(1)
-            for mend in (False, True):
-                report = await compare(cluster, mend=mend, patience_s=0.3)
+            for with_repair in (False, True):
+                report = await compare(cluster, with_repair=with_repair, patience_s=0.3)
                 assert not report.ok
                 assert [(n.replica, n.node) for n in report.not_compared] == [(1, "storage-0-1")]
                 assert report.equal == report.timelines == len(TIMELINES)
@@ -292,7 +294,7 @@ def test_a_wiped_replica_is_not_compared_while_it_learns_and_equal_when_it_votes
             shutil.rmtree(tmp_path / "storage-0-2")
             await cluster.stop(1)  # without it the other can't learn all that there is to know
             await cluster.start(2, may_format=False, may_learn=True)
-            report = await compare(cluster, mend=True, patience_s=0.3)
+            report = await compare(cluster, with_repair=True, patience_s=0.3)
             assert not report.ok
             assert {n.replica for n in report.not_compared} == {1, 2}
             await cluster.start(1)

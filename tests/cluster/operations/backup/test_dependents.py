@@ -41,7 +41,7 @@ from timetier.cluster.model.timelines.heads import MANIFEST_TIMESTAMP
 from timetier.cluster.model.timelines.internal import Internal
 from timetier.cluster.operations.backup.archive.destinations import LastBackup, last_backup_in, record_backup
 from timetier.cluster.operations.backup.archive.target import Target
-from timetier.cluster.operations.backup.salvage.dependents import MENDS, LostItem, Mending, mend_dependents
+from timetier.cluster.operations.backup.salvage.dependents import REPAIRS, LostItem, Repairs, repair_dependents
 from timetier.cluster.operations.scaling.placement_log import log_timeline, read_rebalancing
 from timetier.cluster.operations.sink.chunks.search import BLOCKS, never_had_chunks
 from timetier.cluster.operations.sink.ownership import folders_token
@@ -81,11 +81,11 @@ async def lose(cluster: ClockedCluster, timeline: bytes, key: bytes) -> None:
     await cluster.store.write_one(WriteRequest(timeline, bytes((DELETE,)), [key], [b""]))
 
 
-async def mend(cluster: ClockedCluster, *timelines: bytes) -> Mending:
-    """Mend twice, as after a kill, and return the first result."""
-    first = await cluster.run(mend_dependents(cluster.store.view, timelines))
-    again = await cluster.run(mend_dependents(cluster.store.view, timelines))
-    assert first.mended == again.mended and set(first.mended) == set(timelines), (first, again)
+async def repair(cluster: ClockedCluster, *timelines: bytes) -> Repairs:
+    """Repair twice, as after a kill, and return the first result."""
+    first = await cluster.run(repair_dependents(cluster.store.view, timelines))
+    again = await cluster.run(repair_dependents(cluster.store.view, timelines))
+    assert first.repaired == again.repaired and set(first.repaired) == set(timelines), (first, again)
     assert not again.lost_items and not again.erased_again
     return first
 
@@ -105,8 +105,8 @@ def test_a_large_value_without_a_part_is_deleted_and_named(tmp_path: Path) -> No
         with pytest.raises(Corrupt):
             await cluster.values("a")
 
-        mending = await mend(cluster, parts)
-        assert mending.ok and mending.lost_items == [LostItem(timeline_of(cluster, "a"), 3 << 20, b"")]
+        repairs = await repair(cluster, parts)
+        assert repairs.ok and repairs.lost_items == [LostItem(timeline_of(cluster, "a"), 3 << 20, b"")]
         await collect(cluster)
         assert await cluster.values("a") == [b"small", large(1)]
         assert await parts_and_manifests(cluster, "a") == 3
@@ -131,7 +131,7 @@ def test_whole_values_stay_and_can_be_erased_whatever_became_of_their_manifest(
             values = manifest.values if stage == Stage.SEALED else ()
             await cluster.store.write_one(replace(manifest, stage=stage, values=values).put(parts))
 
-        assert not (await mend(cluster, parts)).lost_items
+        assert not (await repair(cluster, parts)).lost_items
         assert await collect(cluster, impatient=True) == 2
         assert await cluster.values("a") == [large(2)]
         await cluster.table.delete_timeline("a")
@@ -149,7 +149,7 @@ def test_an_upload_that_has_lost_a_part_is_not_committed(tmp_path: Path) -> None
         parts = parts_timeline(timeline)
         await lose(cluster, parts, max(await items_of(cluster, parts)))
 
-        await mend(cluster, parts)
+        await repair(cluster, parts)
         with pytest.raises(Unavailable, match="not applied"):
             head = upload.end_value().encode()
             await cluster.run(upload.commit(WriteRequest(timeline, bytes((PUT,)), [item_key(1)], [head])))
@@ -182,7 +182,7 @@ def test_a_group_gets_new_work_after_a_partition_has_lost_its_record(tmp_path: P
         await lose(cluster, group.positions.timelines[1], item_key(RECORD))
         new = await write_all(cluster, b"new")
 
-        assert "may get work again" in (await mend(cluster, group.positions.timelines[1])).notes[0]
+        assert "may get work again" in (await repair(cluster, group.positions.timelines[1])).notes[0]
         again = {(owner, value) for owner, value in old if group.positions.partition_of(owner.encode()) == 1}
         assert again and await drain(cluster) == new | again
 
@@ -206,7 +206,7 @@ def test_an_owner_whose_pending_entry_is_lost_is_not_skipped(tmp_path: Path) -> 
         await lose(cluster, partition, min(items))
         assert await drain(cluster) == set()
 
-        await mend(cluster, partition)
+        await repair(cluster, partition)
         assert await drain(cluster) == {("o3", b"old")}
 
     on_cluster(tmp_path, steps)
@@ -228,7 +228,7 @@ def test_a_group_goes_on_where_it_was_whatever_became_of_its_membership(tmp_path
             await leave(cluster, group.membership_timeline, before_reset if left == "before a reset" else {})
         new = await write_all(cluster, b"new")
 
-        await mend(cluster, group.membership_timeline)
+        await repair(cluster, group.membership_timeline)
         assert await drain(cluster, start="now") == new
 
     on_cluster(tmp_path, steps)
@@ -242,7 +242,7 @@ def test_a_group_that_has_lost_all_its_state_skips_nothing(tmp_path: Path) -> No
         for timeline in timelines:
             await leave(cluster, timeline, {})
 
-        await mend(cluster, *timelines)
+        await repair(cluster, *timelines)
         assert await drain(cluster, start="now") == new
 
     on_cluster(tmp_path, steps)
@@ -253,13 +253,13 @@ def test_the_list_has_each_group_and_a_removed_one_stays_removed(tmp_path: Path)
         view, group = cluster.store.view, Group(cluster.store.view, "t", "g")
         await drain(cluster)
         await leave(cluster, list_timeline(view), {})
-        await mend(cluster, list_timeline(view))
+        await repair(cluster, list_timeline(view))
         assert await cluster.run(list_groups(view)) == [("t", "g")]
 
         membership = await items_of(cluster, group.membership_timeline)
         await cluster.run(group.remove())
         await leave(cluster, group.membership_timeline, membership)
-        assert "was removed" in (await mend(cluster, group.membership_timeline)).notes[0]
+        assert "was removed" in (await repair(cluster, group.membership_timeline)).notes[0]
         assert (await cluster.run(group.read())).membership is None and not await cluster.run(list_groups(view))
 
     on_cluster(tmp_path, steps)
@@ -275,7 +275,7 @@ def test_erased_items_that_are_back_are_deleted_again(tmp_path: Path, later: lis
         for value in later:
             await cluster.table.put("a", 2, value)
 
-        assert (await mend(cluster, timeline)).erased_again == [timeline]
+        assert (await repair(cluster, timeline)).erased_again == [timeline]
         assert await cluster.values("a") == later
 
     on_cluster(tmp_path, steps)
@@ -300,7 +300,7 @@ def test_the_sink_runs_and_removes_only_garbage_after_its_record_went_back(tmp_p
             await cluster.sink(check_files=True)
         await leave(cluster, timeline, outdated if is_outdated else {})
 
-        await mend(cluster, timeline)
+        await repair(cluster, timeline)
         await cluster.table.put("b", 1, b"next")
         for _ in range(2):
             report = await cluster.sink(before=10, erase_within_s=3_600, purge=True)
@@ -319,7 +319,7 @@ def test_files_of_a_dropped_table_are_removed_although_their_notes_are_lost(tmp_
         await cluster.sink()
         assert cold_files(cluster)
 
-        await mend(cluster, notes_timeline(cluster.topology.buckets))
+        await repair(cluster, notes_timeline(cluster.topology.buckets))
         assert not (await cluster.sink()).errors and not cold_files(cluster)
 
     on_cluster(tmp_path, steps)
@@ -330,7 +330,7 @@ def test_chunks_are_searched_for_when_their_notes_are_lost(tmp_path: Path) -> No
         view = cluster.store.view
         await cluster.sink()
         assert (await cluster.run(read_record(view, SinkSettings())))[0].chunk_search == BLOCKS
-        await mend(cluster, own(cluster, b"chunks"))
+        await repair(cluster, own(cluster, b"chunks"))
         assert not await cluster.run(never_had_chunks(view))
         assert not await items_of(cluster, unannounced_timeline(cluster.topology.buckets))
 
@@ -344,8 +344,8 @@ def test_a_revoked_token_does_not_come_back_in_silence(tmp_path: Path) -> None:
         await revoke_token(cluster.store, "leaked")
         await leave(cluster, own(cluster, b"tokens"), before)
 
-        mending = await mend(cluster, own(cluster, b"tokens"))
-        assert not mending.ok and "VALID again" in mending.advice[-1] and mending.advice[-1].endswith("leaked")
+        repairs = await repair(cluster, own(cluster, b"tokens"))
+        assert not repairs.ok and "VALID again" in repairs.advice[-1] and repairs.advice[-1].endswith("leaked")
 
     on_cluster(tmp_path, steps)
 
@@ -360,7 +360,7 @@ def test_a_subject_stays_revoked_and_can_sign_in_again(tmp_path: Path) -> None:
         await running.revoke("ann")
         await leave(cluster, timeline, {})
 
-        assert "sign in again" in (await mend(cluster, timeline)).notes[0]
+        assert "sign in again" in (await repair(cluster, timeline)).notes[0]
         for gateway in (running, Revocations(cluster.store, family)):
             await gateway.catch_up()
             assert gateway.has_revoked("ann", issued_at)
@@ -375,7 +375,7 @@ def test_the_placement_log_gets_the_state_that_the_nodes_have(tmp_path: Path) ->
         view = cluster.store.view
         state, _ = await cluster.run(read_rebalancing(view))
         await leave(cluster, log_timeline(view.routing.static_map), {})
-        await mend(cluster, log_timeline(view.routing.static_map))
+        await repair(cluster, log_timeline(view.routing.static_map))
         assert state is not None and (await cluster.run(read_rebalancing(view)))[0] == state
 
     on_cluster(tmp_path, steps, buckets=128)
@@ -386,33 +386,35 @@ def test_backups_go_on_and_what_they_need_is_said(tmp_path: Path) -> None:
         view, target = cluster.store.view, Target.of(str(tmp_path / "copies"))
         await cluster.run(record_backup(view, target, LastBackup("pruned since", 7)))
         await cluster.run(folders_token(view, SinkSettings()))
-        assert (await mend(cluster, own(cluster, b"backups"), own(cluster, b"prefixes"), own(cluster, b"restore"))).ok
+        assert (await repair(cluster, own(cluster, b"backups"), own(cluster, b"prefixes"), own(cluster, b"restore"))).ok
         assert await cluster.run(last_backup_in(view, target)) == LastBackup("", 7)
         assert await cluster.run(read_version(view, unannounced_timeline(cluster.topology.buckets), 10.0))
 
         await leave(cluster, own(cluster, b"prefixes"), {})
-        assert "--take-over" in (await mend(cluster, own(cluster, b"prefixes"))).advice[0]
-        assert "records of erased owners may be missing" in (await mend(cluster, erased_timeline(view))).advice[0]
+        assert "--take-over" in (await repair(cluster, own(cluster, b"prefixes"))).advice[0]
+        assert "records of erased owners may be missing" in (await repair(cluster, erased_timeline(view))).advice[0]
 
     on_cluster(tmp_path, steps)
 
 
-def test_a_lost_claim_of_a_prefix_is_unmended_until_the_operator_adopts_it(tmp_path: Path) -> None:
+def test_a_lost_claim_of_a_prefix_is_unrepaired_until_the_operator_adopts_it(tmp_path: Path) -> None:
     async def main() -> None:
         async with PrefixCluster(tmp_path, new_stores()) as cluster:
             await cluster.claim()
             view: View = cluster.view
             timeline = timeline_key(b"_timetier", b"prefixes", view.routing.topology.buckets)
             await drive(write_one(view, wipe_of(timeline, -1), TIMEOUT_S), cluster.client)
-            assert "timetier adopt" in (await drive(mend_dependents(view, [timeline]), cluster.client)).failed[timeline]
+            assert (
+                "timetier adopt" in (await drive(repair_dependents(view, [timeline]), cluster.client)).failed[timeline]
+            )
             await cluster.claim(adopt=True)
-            assert (await drive(mend_dependents(view, [timeline]), cluster.client)).mended == [timeline]
+            assert (await drive(repair_dependents(view, [timeline]), cluster.client)).repaired == [timeline]
 
     virtual_time.run(main())
 
 
-def test_each_of_the_stores_own_timelines_has_its_mend() -> None:
-    assert set(MENDS) == set(Internal)
+def test_each_of_the_stores_own_timelines_has_its_repair() -> None:
+    assert set(REPAIRS) == set(Internal)
     package = Path(timetier.__file__).parent
     sources = [path for folder in ("cluster", "actors", "jobs") for path in (package / folder).rglob("*.py")]
     assert [path.name for path in sources if '"_timetier"' in path.read_text()] == ["internal.py"], "use its catalog"

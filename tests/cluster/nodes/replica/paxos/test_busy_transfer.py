@@ -135,17 +135,17 @@ def digest_of(group: ReplicaGroup, number: int, at: int) -> bytes | None:
 
 @pytest.mark.parametrize("writing", [False, True])
 @pytest.mark.medium
-def test_a_large_timeline_is_mended_also_while_it_is_written(writing: bool) -> None:
+def test_a_large_timeline_is_repaired_also_while_it_is_written(writing: bool) -> None:
     busy = BusyGroup(5)
     group = busy.group
     busy.fill(2 * ITEMS)
     group.run(1.0)
     damage(group, THIRD)
     assert digest_of(group, THIRD, 2 * ITEMS) != digest_of(group, FIRST, 2 * ITEMS)
-    mended = group.replica(THIRD)
-    mended.catch_up.mend(mended.core.timelines.of(ALICE), FIRST, group.now)
+    repaired = group.replica(THIRD)
+    repaired.catch_up.repair(repaired.core.timelines.of(ALICE), FIRST, group.now)
     group.pump(THIRD)
-    installed = mended.core.counters.totals
+    installed = repaired.core.counters.totals
 
     def is_installed() -> bool:
         return installed.get("states_installed", 0) == 1
@@ -157,7 +157,7 @@ def test_a_large_timeline_is_mended_also_while_it_is_written(writing: bool) -> N
         group.run_until(is_installed)
     group.run(1.0)
     version = group.replica(FIRST).core.timelines.of(ALICE).chosen
-    assert mended.core.timelines.of(ALICE).chosen == version
+    assert repaired.core.timelines.of(ALICE).chosen == version
     digests = [digest_of(group, number, version) for number in range(3)]
     assert digests[0] is not None
     assert digests[0] == digests[1] == digests[2]

@@ -109,15 +109,15 @@ def with_one_behind(count=COUNT, **options):
     return group
 
 
-@pytest.mark.parametrize("is_mended", [False, True])
+@pytest.mark.parametrize("is_repaired", [False, True])
 @pytest.mark.medium
-def test_a_transfer_ends_while_uploads_go_on(is_mended):
-    group = UploadingGroup() if is_mended else with_one_behind()
-    if is_mended:
+def test_a_transfer_ends_while_uploads_go_on(is_repaired):
+    group = UploadingGroup() if is_repaired else with_one_behind()
+    if is_repaired:
         group.upload(COUNT)
         group.members[THIRD].engine.delete(group.rows(THIRD)[7][0])
-        group.replica(THIRD).catch_up.mend(group.replica(THIRD).core.timelines.of(PARTS), FIRST, group.now)
-    group.upload(0 if is_mended else COUNT)
+        group.replica(THIRD).catch_up.repair(group.replica(THIRD).core.timelines.of(PARTS), FIRST, group.now)
+    group.upload(0 if is_repaired else COUNT)
     began = group.chosen(FIRST, PARTS)
     group.fetch()
     group.is_uploading = True

@@ -144,7 +144,7 @@ def test_a_state_from_before_an_eviction_is_not_put_in_the_place_of_what_is_ther
     )
     key = owner_key("alice")
     replica = interpreter.group.replica(0)
-    replica.catch_up.mend(replica.core.timelines.of(key), 2, interpreter.group.members[0].now)
+    replica.catch_up.repair(replica.core.timelines.of(key), 2, interpreter.group.members[0].now)
     interpreter.group.after_step(0)
     play(interpreter, "deliver r0->r2\ndeliver r2->r0\nsync r0")
     check = Check([key], pack_i64([-1]), bytes((POINT,)), [item_key(10)], pack_u32([1]), [])

@@ -164,11 +164,11 @@ def test_a_state_that_is_installed_counts_when_it_is_on_disk() -> None:
     assert is_same(group, THIRD, 12)
 
 
-def test_a_timeline_that_is_mended_is_another_until_its_state_is_on_disk() -> None:
+def test_a_timeline_that_is_repaired_is_another_until_its_state_is_on_disk() -> None:
     group = ScriptedGroup(7)
     write_entries(group, 3)
     replica = group.replica(THIRD)
-    replica.catch_up.mend(replica.core.timelines.of(ALICE), FIRST, group.now)
+    replica.catch_up.repair(replica.core.timelines.of(ALICE), FIRST, group.now)
     replica.core.timelines.of(ALICE).asked_until = 0.0
     rows = [item_key(1) + (1).to_bytes(8, "big")]
     state = State(ALICE, 3, NO_BALLOT, (-1, 0, 0), 0, 0, [], b"", b"", rows, [bytes(9) + b"x"])

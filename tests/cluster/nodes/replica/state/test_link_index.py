@@ -72,13 +72,13 @@ def test_links_that_follow_the_log_are_those_that_a_restart_reads(seed: int) -> 
             assert index.of_bucket(BUCKET) == LinkIndex(core).of_bucket(BUCKET)
 
 
-def test_links_are_read_anew_after_their_timeline_was_mended() -> None:
+def test_links_are_read_anew_after_their_timeline_was_repaired() -> None:
     group = ReplicaGroup(1)
     replica = group.replica(FIRST)
     write(group, {link_with(0, {}).key: encode_link(link_with(0, {1: 1}))})
     assert replica.links.of_table(BUCKET, b"t").links
     system = replica.core.timelines.of(SYSTEM)
-    system.mending = True
+    system.repairing = True
     replica.catch_up.install_first(system, IncomingState(version=1))
     assert not replica.links.of_table(BUCKET, b"t").links
 

@@ -433,7 +433,7 @@ def test_a_repair_takes_back_what_a_damaged_replica_took_for_deleted() -> None:
     work(group)
     timeline = group.replica(THIRD).core.timelines.of(ALICE)
     assert timeline.wiped == 2
-    group.replica(THIRD).catch_up.mend(timeline, FIRST, group.now)
+    group.replica(THIRD).catch_up.repair(timeline, FIRST, group.now)
     group.pump(THIRD)
     work(group, 0.25)
     assert group.shown(THIRD) == {item_key(1): b"x"} and "V" not in kinds_of(group, THIRD)
@@ -568,7 +568,7 @@ def test_a_purge_deletes_the_values_that_a_state_brings_meanwhile(slices: int) -
     for _ in range(slices):
         replica.run_maintenance(group.now)
     assert not replica.has_purged(ticket)
-    replica.catch_up.mend(replica.core.timelines.of(ALICE), FIRST, group.now)
+    replica.catch_up.repair(replica.core.timelines.of(ALICE), FIRST, group.now)
     group.pump(SECOND)
     group.run(0.1)
     assert replica.core.counters.totals["states_installed"] == 1

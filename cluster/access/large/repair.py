@@ -36,8 +36,8 @@ from .manifests import UNKNOWN_PLACE, Manifest, Stage, UploadedValue, decode_man
 _Heads = Mapping[bytes, Head]  # by the keys of their items
 
 
-def mend_large_values(view: View, timeline: bytes, on_lost: Callable[[bytes], None]) -> Script[None]:
-    """Mend the large values of an application's timeline. It may be repeated. Raises the store's errors.
+def repair_large_values(view: View, timeline: bytes, on_lost: Callable[[bytes], None]) -> Script[None]:
+    """Repair the large values of an application's timeline. It may be repeated. Raises the store's errors.
 
     `on_lost`: called with the key of each item that is deleted.
     """
@@ -51,7 +51,7 @@ def mend_large_values(view: View, timeline: bytes, on_lost: Callable[[bytes], No
         timestamp, numbers = parts.get(upload, (0, set()))
         missing = Manifest(upload, timestamp, Stage.CLOSED, parts=0)
         its_heads, found = heads_by_upload.get(upload, {}), manifests.get(upload, missing)
-        if _mended(found, its_heads, numbers) != found:
+        if _repaired(found, its_heads, numbers) != found:
             yield from update(view, partial(_close, view, parts_timeline(timeline), missing, its_heads, numbers))
         may_commit |= found.stage in (Stage.OPEN, Stage.SEALED, Stage.CLOSED)
     if may_commit:
@@ -93,7 +93,7 @@ def _read_uploads(
     return manifests, parts
 
 
-def _mended(manifest: Manifest, heads: _Heads, numbers: Set[int]) -> Manifest:
+def _repaired(manifest: Manifest, heads: _Heads, numbers: Set[int]) -> Manifest:
     """Return a manifest that stops its writer, and whose values have all these heads and parts."""
     values = {value.first: value for value in manifest.values}
     for key, head in heads.items():
@@ -115,9 +115,9 @@ def _mended(manifest: Manifest, heads: _Heads, numbers: Set[int]) -> Manifest:
 
 
 def _close(view: View, timeline: bytes, missing: Manifest, heads: _Heads, numbers: Set[int]) -> Script[None]:
-    """Replace a manifest by its mended form, as a fence. `missing`: stands for it if it is not there."""
+    """Replace a manifest by its repaired form, as a fence. `missing`: stands for it if it is not there."""
     item, version = yield from read_item(view, timeline, missing.key, view.settings.timeout_s)
-    request = _mended(missing if item is None else decode_manifest(item.value), heads, numbers).put(timeline)
+    request = _repaired(missing if item is None else decode_manifest(item.value), heads, numbers).put(timeline)
     request = replace(request, if_version=version, by_item=True, request_id=FENCE.random_id(view.random))
     yield from write_one(view, request, view.settings.timeout_s, any_time=True)
 

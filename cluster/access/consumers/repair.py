@@ -46,7 +46,7 @@ def group_of(view: View, timeline: bytes) -> Group | None:
     return Group(view, *names[:2]) if len(names) > 1 else None
 
 
-def mend_list(view: View) -> Script[None]:
+def repair_list(view: View) -> Script[None]:
     """List each group that has a membership. Raises the store's errors."""
     cursor = bucket_prefix(0)
     while cursor:
@@ -59,12 +59,12 @@ def mend_list(view: View) -> Script[None]:
                     yield from group.add_to_list()
 
 
-def mend_group(view: View, group: Group, accepted: Set[bytes]) -> Script[bool]:
-    """Mend a group, of whose timelines these were `accepted`. Return whether it exists. Raises the store's errors."""
+def repair_group(view: View, group: Group, accepted: Set[bytes]) -> Script[bool]:
+    """Repair a group, of whose timelines these were `accepted`. Return whether it exists. Raises the store's errors."""
     if group.membership_timeline in accepted:
         leases = LeaseRecorder(view, group.table, group.name)
-        yield from update(view, partial(_mend_membership, group, accepted, leases))
-    state = yield from update(view, partial(_mend_state, view, group), repeat_on=(VersionConflict, OtherGeneration))
+        yield from update(view, partial(_repair_membership, group, accepted, leases))
+    state = yield from update(view, partial(_repair_state, view, group), repeat_on=(VersionConflict, OtherGeneration))
     if state.membership is None:
         return False
     if not state.is_listed:
@@ -73,7 +73,7 @@ def mend_group(view: View, group: Group, accepted: Set[bytes]) -> Script[bool]:
     return True
 
 
-def _mend_membership(group: Group, accepted: Set[bytes], leases: LeaseRecorder) -> Script[None]:
+def _repair_membership(group: Group, accepted: Set[bytes], leases: LeaseRecorder) -> Script[None]:
     """Replace the membership by what the partitions tell of it: they follow it in each creation, reset and removal."""
     positions, state = group.positions, (yield from group.read())
     found, states = state.membership, (yield from positions.states(range(positions.count)))
@@ -97,19 +97,19 @@ def _mend_membership(group: Group, accepted: Set[bytes], leases: LeaseRecorder) 
     yield from group.write(fresh, state.version)
 
 
-def _mend_state(view: View, group: Group) -> Script[GroupState]:
+def _repair_state(view: View, group: Group) -> Script[GroupState]:
     """Make the partitions and the cursors agree with the membership. Return the state that was found."""
     state = yield from group.read()
     if (membership := state.membership) is None or not membership.is_ready:
         yield from group.align_partitions(membership, state.version)
     else:
-        yield from _mend_partitions(group, membership)
+        yield from _repair_partitions(group, membership)
     if membership is not None:
         yield from update(view, partial(_compare_all_owners, group, membership.generation))
     return state
 
 
-def _mend_partitions(group: Group, membership: Membership) -> Script[None]:
+def _repair_partitions(group: Group, membership: Membership) -> Script[None]:
     """Give each partition the record of a ready group. Raises VersionConflict, OtherGeneration."""
     positions, record = group.positions, PartitionRecord(membership.generation)
     states = yield from positions.states(range(positions.count))
