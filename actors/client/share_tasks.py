@@ -116,7 +116,7 @@ class TaskRunner(Runner):
         self._noted: set[str] = set()
         self._machines: dict[str, _Machine] = {}
         self._homes: dict[str, str] = {}  # machine by node
-        self._portions = 0.0  # of the rate limits, that tasks have now
+        self._fractions = 0.0  # of the rate limits, that tasks have now
         self._environment = pin_options(python).get("runtime_env", {})
         self._environment["env_vars"] = self._environment.get("env_vars", {}) | _OWN_WORKERS
 
@@ -127,11 +127,11 @@ class TaskRunner(Runner):
             return await super()._place(shares)
         return [partial(self._do, share, self._choose(share)) for share in shares]
 
-    def _portion_here(self) -> float:
-        return max(1.0 - self._portions, self._portion_of_a_task())
+    def _fraction_here(self) -> float:
+        return max(1.0 - self._fractions, self._fraction_of_a_task())
 
-    def _portion_of_a_task(self) -> float:
-        """It only grows as shares end, so the portions of those that run never add up to more than 1."""
+    def _fraction_of_a_task(self) -> float:
+        """It only grows as shares end, so the fractions of those that run never add up to more than 1."""
         return 1 / self._at_once()
 
     def _at_once(self) -> int:
@@ -199,10 +199,10 @@ class TaskRunner(Runner):
         return await self._here(share, attempt)()
 
     async def _in_task(self, share: Share[T], machine: _Machine, attempt: int) -> T:
-        portion, every_s = self._portion_of_a_task(), report_interval_s(self._at_once())
+        fraction, every_s = self._fraction_of_a_task(), report_interval_s(self._at_once())
         pickled = pickle.dumps((share.work, share.needs))
         cluster_id = self._topology.cluster_id
-        order = Order(self._connect, cluster_id, pickled, attempt, portion, self._delay_s(), every_s, __version__)
+        order = Order(self._connect, cluster_id, pickled, attempt, fraction, self._delay_s(), every_s, __version__)
         options = {"name": f"timetier {share.name}", "runtime_env": self._environment, **preferring(machine.id, {})}
 
         def note(text: str) -> None:  # the tasks of a machine mostly have the same to say
@@ -210,11 +210,11 @@ class TaskRunner(Runner):
             self._note_once(f"{machine.id} {text}", line, is_needed=False)
 
         task = _Task(options, order, note)
-        self._portions += portion
+        self._fractions += fraction
         try:
             return await task.result_for(share)
         finally:
-            self._portions -= portion
+            self._fractions -= fraction
             await task.end()
 
 

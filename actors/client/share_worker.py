@@ -47,7 +47,7 @@ class Order(NamedTuple):
     cluster_id: str
     pickled: bytes
     attempt: int
-    rate_portion: float
+    rate_fraction: float
     delay_s: float
     report_every_s: float
     release: str
@@ -168,7 +168,7 @@ class _Worker(threading.Thread):
                     Connection(store.view, store.transport),
                     self._note_progress,
                     self._output,
-                    lambda: order.rate_portion,
+                    lambda: order.rate_fraction,
                     order.attempt,
                     is_task=True,
                     delay_s=order.delay_s + time.monotonic() - began_s,

@@ -158,7 +158,7 @@ class Consumers(Writes):
 
     def _check_work(self, table: str, work: Any) -> None:
         owner = raw(work.owner)
-        done, version = self._done.get((table, owner), 0), work._delivery.portion.version
+        done, version = self._done.get((table, owner), 0), work._delivery.batch.version
         timeline, copy = self.model.timeline(table, owner), self._copies.setdefault((table, owner), {})
         singles = [] if work.missed_deletions else list(work.changes)
         assert not (lacking := self._lacking(table, owner, singles, version)), f"version {lacking} does not come"
@@ -166,7 +166,7 @@ class Consumers(Writes):
             self._check_sweep(table, owner, work)
         for change in work.changes:
             apply_change(copy, change._replace(value=change.version))
-        if work.missed_deletions and version == work._delivery.portion.position:
+        if work.missed_deletions and version == work._delivery.batch.position:
             return
         assert done < version <= timeline.version
         versions = [change.version for change in work.changes]
@@ -175,13 +175,13 @@ class Consumers(Writes):
         assert len(puts) == sum(change.kind == "put" for change in work.changes), "an item comes twice"
         for key, row in self.model.items(table, owner).items():
             assert not done < row.version <= version or puts.pop((key, row.version), None) == row.value, f"{key} lacks"
-        assert not (puts and work._delivery.portion.sweep), "beyond the log come only items that exist"
+        assert not (puts and work._delivery.batch.sweep), "beyond the log come only items that exist"
         assert all(key[0] >= self.model.horizons[table] for key, _ in puts), "an expired item is handed out"
         self._done[table, owner] = version
 
     def _check_sweep(self, table: str, owner: bytes, work: Any) -> None:
         """Check the work that stands for deletions which have left the log."""
-        timeline, done = self.model.timeline(table, owner), work._delivery.portion.position
+        timeline, done = self.model.timeline(table, owner), work._delivery.batch.position
         assert timeline.deleted_at > done, "nothing was deleted"
         assert all(change.kind in ("clear", "clear_range") for change in work.changes)
         for key, version in self._copies[table, owner].items():

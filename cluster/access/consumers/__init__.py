@@ -16,7 +16,7 @@ Leases (`membership.py`) only keep workers out of each other's way. Progress res
 | `group_calls.py` | what a worker asks of its store |
 | `groups.py`, `membership.py`, `positions.py` | the stored state: the list of groups, the workers, and what is done |
 | `beginning.py` | lets a new group wait until all clocks date later changes after it |
-| `portions.py` | reads the changes of owners from the replicas |
+| `change_batches.py` | reads the changes of owners from the replicas |
 | `lag.py` | how far groups are behind |
 | `losses.py` | counts the owners for which a group has lost changes |
 | `waiting.py` | the changes that wait for groups, as the sink sees them: their large values, and purges |

@@ -25,12 +25,12 @@ from ...base.support.backoff import doubled_s
 from ...model.keys import timeline_key
 from ...model.timelines.erasures import digest_of
 from ...model.timelines.partitions import partition_of
+from .change_batches import BATCH_BYTES
 from .group_calls import Lease, Noted, OwnerChanges, Progress
-from .portions import PORTION_BYTES
 from .sweeps import Sweep
 
 OWNERS_A_READ = 1_000
-READY_OWNERS, READY_BYTES = 1_000, 2 * PORTION_BYTES  # no more is read while so much waits for the application
+READY_OWNERS, READY_BYTES = 1_000, 2 * BATCH_BYTES  # no more is read while so much waits for the application
 UNTRIED_OWNERS = 1_000  # no further page of changes is read while so many wait for their first turn
 MOST_OWNERS = 100_000  # the same while so many are behind, which takes as many failing ones
 FEW_OWNERS = 250  # if no more are ready they get pending entries, or lively ones could hold the cursor back forever
@@ -81,9 +81,9 @@ class Owner:
 
 
 class Ready(NamedTuple):
-    """A portion of that `size` that has waited for the application `since` then."""
+    """A batch of that `size` that has waited for the application `since` then."""
 
-    portion: OwnerChanges
+    batch: OwnerChanges
     size: int
     since: float
 
@@ -140,8 +140,8 @@ class OwnersBehind:
 
     def checkpoint(self) -> tuple[list[Progress], str | None]:
         """Return pending entries, and a cursor that may be stored once they are."""
-        for portion, _, _ in self.ready if len(self.ready) <= FEW_OWNERS else ():
-            self._count_as_tried(self.owners[portion.owner])
+        for batch, _, _ in self.ready if len(self.ready) <= FEW_OWNERS else ():
+            self._count_as_tried(self.owners[batch.owner])
         while self._pages and not self._pages[0].untried:
             self._pages.popleft()
         is_slow, entries = self._is_round_slow(), []
@@ -218,7 +218,7 @@ class OwnersBehind:
         else:
             self._queue(owner)
 
-    # ------------------------------------------------------------ reading their portions
+    # ------------------------------------------------------------ reading their batches
 
     def has_room(self) -> bool:
         return len(self.ready) < READY_OWNERS and self._ready_bytes < READY_BYTES
@@ -268,21 +268,21 @@ class OwnersBehind:
             return self.retries
         return self.slow_retries if owner.problems else self.slow
 
-    def arrived(self, owner: Owner, portion: OwnerChanges, now: float) -> bool:
-        """Take in a portion. Return True if it has nothing to hand out: then save its version, and call `ended`."""
+    def arrived(self, owner: Owner, batch: OwnerChanges, now: float) -> bool:
+        """Take in a batch. Return True if it has nothing to hand out: then save its version, and call `ended`."""
         owner.is_slow = False
-        if portion.sweep:
-            owner.wanted = max(owner.wanted, Sweep.decode(portion.sweep).through)
-        if portion.is_long:
+        if batch.sweep:
+            owner.wanted = max(owner.wanted, Sweep.decode(batch.sweep).through)
+        if batch.is_long:
             self._move(owner, Stage.APART)
             return False
         owner.problems = 0
-        if portion.version <= portion.position and not portion.changes and portion.sweep in (b"", owner.sweep):
-            self.ended(owner, portion.position)
-        elif portion.is_work:
-            size = sum([len(change.value) + 100 for change in portion.changes])
+        if batch.version <= batch.position and not batch.changes and batch.sweep in (b"", owner.sweep):
+            self.ended(owner, batch.position)
+        elif batch.is_work:
+            size = sum([len(change.value) + 100 for change in batch.changes])
             self._move(owner, Stage.READY)
-            self.ready.append(Ready(portion, size, now))
+            self.ready.append(Ready(batch, size, now))
             self._ready_bytes += size
         else:
             self._move(owner, Stage.IN_FLIGHT)
@@ -293,16 +293,16 @@ class OwnersBehind:
 
     def begin_round(self) -> None:
         """Begin to hand out work, first of the owner that has waited longest."""
-        self.ready = deque(sorted(self.ready, key=lambda ready: self._rank(ready.portion)))
-        for owner in (*(self.owners[portion.owner] for portion, _, _ in self.ready), *self.owners.values()):
+        self.ready = deque(sorted(self.ready, key=lambda ready: self._rank(ready.batch)))
+        for owner in (*(self.owners[batch.owner] for batch, _, _ in self.ready), *self.owners.values()):
             if owner.stage < Stage.PAUSED:
                 self._ensure_ticket(owner)
         self.is_ordered, self._recent = True, self.next_ticket()
 
-    def _rank(self, portion: OwnerChanges) -> tuple[bool, bytes, int]:
+    def _rank(self, batch: OwnerChanges) -> tuple[bool, bytes, int]:
         """Times only order the owners that have no ticket yet."""
-        owner, written_us = self.owners[portion.owner], portion.changes[0].written_us if portion.changes else 0
-        return not owner.ticket, owner.ticket, max(written_us, portion.done_us, owner.tried_us)
+        owner, written_us = self.owners[batch.owner], batch.changes[0].written_us if batch.changes else 0
+        return not owner.ticket, owner.ticket, max(written_us, batch.done_us, owner.tried_us)
 
     def next_ticket(self) -> bytes:
         return next(self._tickets).to_bytes(16)
@@ -312,14 +312,14 @@ class OwnersBehind:
             owner.ticket, owner.stored = self.next_ticket(), 0  # its pending entry has to be written again
 
     def take(self) -> tuple[Owner, OwnerChanges]:
-        """Return the next ready portion. Call `ended` once the end of its delivery is saved."""
-        portion, size, _ = self.ready.popleft()
-        owner = self.owners[portion.owner]
+        """Return the next ready batch. Call `ended` once the end of its delivery is saved."""
+        batch, size, _ = self.ready.popleft()
+        owner = self.owners[batch.owner]
         self._ready_bytes -= size
         self.deliveries += 1
         self._count_as_tried(owner)
         self._move(owner, Stage.IN_FLIGHT)
-        return owner, portion
+        return owner, batch
 
     def ended(self, owner: Owner, position: int, paused_until: float | None = None) -> None:
         """End an owner's turn. If it is still behind, it gets another one."""

@@ -219,7 +219,7 @@ class GroupCalls(Protocol):
         """Return a page of the pending entries of some partitions."""
 
     async def read(self, generation: str, owners: list[Wanted], is_urgent: bool = False) -> list[OwnerChanges]:
-        """Return the next portion of as many of these owners as fit, and of one at least.
+        """Return the next batch of as many of these owners as fit, and of one at least.
 
         `is_urgent`: it hardly waits for the cold tier. The owners that may need that get the problem `SLOW` instead.
         """
@@ -232,7 +232,7 @@ class GroupCalls(Protocol):
 
 
 def unreadable(owner: bytes, position: int, problem: str) -> OwnerChanges:
-    """Return the portion of an owner that can't be read now."""
+    """Return the batch of an owner that can't be read now."""
     return OwnerChanges(owner, position, position, [], problem=problem)
 
 

@@ -20,11 +20,11 @@ from ...model.timelines.version_bases import LEAST_BASE, VersionBases
 from ..catalog.table_changes import earliest_of, read_changes
 from ..requests.records import Scan
 from ..requests.spans import TimelineSpan
+from .change_batches import later_spans, read_entries
 from .group_calls import MOST_AT_ONCE, Noted
 from .groups import Group, list_groups
 from .losses import not_erased
 from .membership import Membership
-from .portions import later_spans, read_entries
 from .positions import OtherGeneration, Place
 
 MOST_OWNERS = 200_000  # that one measurement of a group looks up

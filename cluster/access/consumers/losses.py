@@ -16,9 +16,9 @@ from ...infra.scripting.view import View
 from ...model.timelines.erasures import ErasedOwner
 from ...model.timelines.version_bases import VersionBases
 from ..catalog.erasure_records import find_records
+from .change_batches import OwnerBeyondLog
 from .group_calls import OwnerChanges
 from .groups import Group
-from .portions import OwnerBeyondLog
 from .positions import Place
 from .sweeps import Sweep, last_missing
 
@@ -31,10 +31,10 @@ def not_erased(view: View, table: str, places: Sequence[Place]) -> Script[set[Pl
 
 
 def note_evident_losses(
-    view: View, group: Group, generation: str, owners: Sequence[OwnerBeyondLog], portions: Sequence[OwnerChanges]
+    view: View, group: Group, generation: str, owners: Sequence[OwnerBeyondLog], batches: Sequence[OwnerChanges]
 ) -> Script[None]:
-    """Note the losses that the portions of some owners show. Raises OtherGeneration."""
-    found = {portion.owner: portion for portion in portions}
+    """Note the losses that the batches of some owners show. Raises OtherGeneration."""
+    found = {batch.owner: batch for batch in batches}
     base = VersionBases(view.routing.topology.version_bases).of_table(group.table.encode())
     gaps = {one.place: one.last for one in owners if _shows_loss(one.sweep, found.get(one.place.owner), base)}
     with suppress(Unavailable, OutcomeUnknown):  # a figure must hold up no work
@@ -42,13 +42,13 @@ def note_evident_losses(
             yield from group.positions.note_losses(generation, {at: last for at, last in gaps.items() if at in lost})
 
 
-def _shows_loss(sweep: Sweep | None, portion: OwnerChanges | None, base: int) -> bool:
+def _shows_loss(sweep: Sweep | None, batch: OwnerChanges | None, base: int) -> bool:
     """`base`: the versions up to this one may have been skipped by a restore."""
     if sweep is None or not sweep.is_lost:
         return False
     # Its spans may also be of later deletions, which still wait.
     if sweep.cleared or any(span.version <= sweep.through for span in sweep.spans):
         return True
-    if portion is None or portion.problem or portion.is_long:
+    if batch is None or batch.problem or batch.is_long:
         return sweep.missing > base
-    return last_missing(portion) > base
+    return last_missing(batch) > base

@@ -69,11 +69,11 @@ class Options(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Delivery:
-    """The changes `start` to `end` of a `portion`, which were taken from `behind`."""
+    """The changes `start` to `end` of a `batch`, which were taken from `behind`."""
 
     behind: OwnersBehind
     owner: Owner
-    portion: OwnerChanges
+    batch: OwnerChanges
     taken_at: float
     start: int = 0
     end: int = 0
@@ -84,25 +84,25 @@ class Delivery:
     @property
     def wanted(self) -> int:
         """The version up to which the owner is known to be behind."""
-        return max(self.portion.version, Sweep.decode(self.portion.sweep).through)
+        return max(self.batch.version, Sweep.decode(self.batch.sweep).through)
 
     def progress(self, count: int) -> Progress:
-        """Return what to save when that many changes of the portion are done."""
-        portion, changes = self.portion, self.portion.changes
-        if not portion.sweep:
+        """Return what to save when that many changes of the batch are done."""
+        batch, changes = self.batch, self.batch.changes
+        if not batch.sweep:
             return self._progress_of_versions(count)
-        if portion.missed_deletions and count < len(changes):
-            progress = Progress(portion.owner, portion.position, sweep=progress_to(portion, count))
+        if batch.missed_deletions and count < len(changes):
+            progress = Progress(batch.owner, batch.position, sweep=progress_to(batch, count))
         else:
             progress = self._progress_of_versions(count)
-            progress.sweep = portion.sweep
+            progress.sweep = batch.sweep
         progress.wanted = self.wanted
-        if progress.done == portion.position and progress.part is None and not (changes and changes[0].kind == "clear"):
+        if progress.done == batch.position and progress.part is None and not (changes and changes[0].kind == "clear"):
             progress.part = self.owner.part  # gaps spare the items that are done
         return progress
 
     def _progress_of_versions(self, count: int) -> Progress:
-        owner, _, version, changes = self.portion[:4]
+        owner, _, version, changes = self.batch[:4]
         if count == len(changes):
             return Progress(owner, version)
         first = bisect_left(changes, changes[count].version, key=_version)
@@ -111,7 +111,7 @@ class Delivery:
 
     def fingerprint(self, first: int) -> bytes:
         """Identify the changes of the version that begins at an index. Beyond the log they may be other ones."""
-        changes = self.portion.changes
+        changes = self.batch.changes
         whole = changes[first : bisect_right(changes, changes[first].version, key=_version)]
         named = [(change.version, change.kind, change.timestamp, change.id) for change in whole]
         return blake2b(msgspec.msgpack.encode(named), digest_size=8).digest()
@@ -189,10 +189,10 @@ class WorkerState:
         return taken
 
     def _reserve(self, now: float) -> Delivery:
-        owner, portion = self.behind.take()
-        self._in_flight[owner.name] = delivery = Delivery(self.behind, owner, portion, now, end=len(portion.changes))
-        owner.wanted = max(owner.wanted, portion.version)
-        if owner.part and portion.changes and owner.part[:8] == delivery.fingerprint(0):
+        owner, batch = self.behind.take()
+        self._in_flight[owner.name] = delivery = Delivery(self.behind, owner, batch, now, end=len(batch.changes))
+        owner.wanted = max(owner.wanted, batch.version)
+        if owner.part and batch.changes and owner.part[:8] == delivery.fingerprint(0):
             delivery.start = int.from_bytes(owner.part[8:])
         if self.options.max_changes:
             delivery.end = min(delivery.end, delivery.start + self.options.max_changes)
@@ -207,7 +207,7 @@ class WorkerState:
             delivery.mark = self._submit(delivery.behind, progress)
 
     def advance(self, delivery: Delivery, count: int, now: float) -> Save:
-        """Record that a delivery is done up to an index of its portion. It stays open."""
+        """Record that a delivery is done up to an index of its batch. It stays open."""
         progress = delivery.progress(count)
         if delivery in self.open:
             delivery.owner.advance(progress)
@@ -237,13 +237,13 @@ class WorkerState:
         return self._submit(delivery.behind, progress, delivery)
 
     def asking_for(self, owner: Owner) -> Wanted:
-        """Return what to send for an owner's next portion."""
+        """Return what to send for an owner's next batch."""
         was_tried = bool(owner.failures or owner.part or self.behind.lease.is_orphaned)
         return Wanted(owner.name, owner.wanted, owner.sweep, was_tried)
 
-    def skip(self, owner: Owner, portion: OwnerChanges, now: float) -> None:
-        """Save the position after a portion that has nothing to hand out."""
-        self._in_flight[owner.name] = delivery = Delivery(self.behind, owner, portion, now)
+    def skip(self, owner: Owner, batch: OwnerChanges, now: float) -> None:
+        """Save the position after a batch that has nothing to hand out."""
+        self._in_flight[owner.name] = delivery = Delivery(self.behind, owner, batch, now)
         self._end(delivery, Outcome.DONE)
 
     def _fail_open(self, now: float) -> None:
@@ -334,7 +334,7 @@ class WorkerState:
             *(
                 delivery
                 for delivery in self._in_flight.values()
-                if delivery not in self.open and delivery.portion.is_work
+                if delivery not in self.open and delivery.batch.is_work
             ),
         ]
         sent.in_flight = [delivery.owner.name for delivery in held[:MOST_AT_ONCE]]

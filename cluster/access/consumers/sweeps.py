@@ -2,7 +2,7 @@
 
 Their keys are gone, but a replica knows in which spans of time they were (`messages/deletion_summary.py`). A *sweep*
 hands out as "clear_range" the gaps that the existing items leave in these spans, after a "clear" if the whole timeline
-was deleted. So no item comes again for it. It takes as many portions as it needs, and leaves the position where it is.
+was deleted. So no item comes again for it. It takes as many batches as it needs, and leaves the position where it is.
 
 1. A sweep covers the deletions up to a version, `through`. It ends before any item after the position is handed out.
 2. Up to `through`, these items come from strong reads, not from a log, which could bring back what the sweep removed.
@@ -47,7 +47,7 @@ from ..requests.spans import TimelineSpan, read_span
 from .group_calls import OwnerChanges, Wanted, unreadable
 from .positions import Place
 
-PORTION_GAPS = 1_000  # a portion ends with the page that reaches so many
+BATCH_GAPS = 1_000  # a batch ends with the page that reaches so many
 _END = timestamp_floor(MAX_TIMESTAMP + 1)
 
 _Range = tuple[bytes, bytes]  # of item keys: low <= key < high
@@ -109,69 +109,69 @@ def new_sweep(summary: DeletionSummary, position: int, *, was_tried: bool) -> Sw
 
 
 def clearing(place: Place, sweep: Sweep, *, has_items: bool) -> OwnerChanges:
-    """Return the portion with the "clear" of a sweep."""
+    """Return the batch with the "clear" of a sweep."""
     is_last = not (has_items or sweep.is_unfinished)
     change = Change(place.owner, sweep.cleared, "clear", 0, b"", b"", 0, is_last)
     version = sweep.through if is_last else place.position
     return OwnerChanges(place.owner, place.position, version, [change], True, False, "", place.done_us, sweep.encode())
 
 
-def progress_to(portion: OwnerChanges, count: int) -> bytes:
-    """Return the sweep of a portion of gaps, of which the first `count` are done: some, but not all."""
-    rest, end = Sweep.decode(portion.sweep), portion.changes[count - 1].end
+def progress_to(batch: OwnerChanges, count: int) -> bytes:
+    """Return the sweep of a batch of gaps, of which the first `count` are done: some, but not all."""
+    rest, end = Sweep.decode(batch.sweep), batch.changes[count - 1].end
     assert end is not None, "only the last gap is without an end"
     return msgspec.structs.replace(rest, after=item_key(*end)).encode()
 
 
-def last_missing(portion: OwnerChanges) -> int:
-    """Return the last version of a portion that has no item, or 0."""
-    versions = {change.version for change in portion.changes if change.kind == "put"}
-    return next((at for at in range(portion.version, portion.position, -1) if at not in versions), 0)
+def last_missing(batch: OwnerChanges) -> int:
+    """Return the last version of a batch that has no item, or 0."""
+    versions = {change.version for change in batch.changes if change.kind == "put"}
+    return next((at for at in range(batch.version, batch.position, -1) if at not in versions), 0)
 
 
-def report_of_loss(portion: OwnerChanges) -> Wanted | None:
-    """Return what a worker has to read once more, if a portion that it has made of a long timeline shows a loss."""
-    sweep = Sweep.decode(portion.sweep)
-    if sweep.is_lost and (missing := last_missing(portion)):
-        return Wanted(portion.owner, portion.version, msgspec.structs.replace(sweep, missing=missing).encode())
+def report_of_loss(batch: OwnerChanges) -> Wanted | None:
+    """Return what a worker has to read once more, if a batch that it has made of a long timeline shows a loss."""
+    sweep = Sweep.decode(batch.sweep)
+    if sweep.is_lost and (missing := last_missing(batch)):
+        return Wanted(batch.owner, batch.version, msgspec.structs.replace(sweep, missing=missing).encode())
     return None
 
 
 def next_gaps(view: View, owners: Sequence[OwnerToSweep]) -> Script[list[OwnerChanges]]:
-    """Return the next portion of each sweep."""
-    portions, found = [], []
+    """Return the next batch of each sweep."""
+    batches, found = [], []
     for place, sweep, items in owners:
         ranges = _ranges([(span.first, span.last) for span in sweep.spans], sweep.after)
         try:
             gaps, after = (yield from _read_gaps(view, place, ranges)) if items is None else _all_gaps(ranges, items)
         except TimeTierError as error:
-            portions.append(unreadable(place.owner, place.position, error.message))
+            batches.append(unreadable(place.owner, place.position, error.message))
             continue
         has_later = items is None or any(item.version > place.position for item in items)
         found.append((place, msgspec.structs.replace(sweep, after=after), gaps, has_later))
     horizons = yield from _read_horizons(view, [place for place, *_ in found])  # last, since they rise
     for (place, sweep, gaps, has_later), horizon in zip(found, horizons, strict=True):
         if isinstance(horizon, TimeTierError):
-            portions.append(unreadable(place.owner, place.position, horizon.message))
+            batches.append(unreadable(place.owner, place.position, horizon.message))
             continue
         unexpired = [(span.first if span.is_whole else max(span.first, horizon), span.last) for span in sweep.spans]
         changes = _as_changes(place, _common(gaps, _ranges(unexpired)))
         if changes and not has_later:
             changes[-1] = changes[-1]._replace(is_last=True)
         version = place.position if has_later else sweep.through
-        portion = OwnerChanges(place.owner, place.position, version, changes, bool(changes))
-        portions.append(portion._replace(done_us=place.done_us, sweep=sweep.encode()))
-    return portions
+        batch = OwnerChanges(place.owner, place.position, version, changes, bool(changes))
+        batches.append(batch._replace(done_us=place.done_us, sweep=sweep.encode()))
+    return batches
 
 
 def _read_gaps(view: View, place: Place, ranges: list[_Range]) -> Script[tuple[list[_Range], bytes]]:
     """Return the first gaps in some ranges, and the key up to which that is all of them."""
     gaps: list[_Range] = []
     for low, high in ranges:
-        if len(gaps) >= PORTION_GAPS:
+        if len(gaps) >= BATCH_GAPS:
             return gaps, low
         span = TimelineSpan(place.timeline, low, b"" if high == _END else high, oldest=True)
-        page = yield from read_span(view, span, PORTION_GAPS, view.settings.timeout_s)
+        page = yield from read_span(view, span, BATCH_GAPS, view.settings.timeout_s)
         keys = [item_key(item.timestamp, item.id) for item in page.items]
         if page.next is not None:
             reached = decode_token(page.next) + (b"\x00" if keys else b"")

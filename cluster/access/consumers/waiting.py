@@ -12,9 +12,9 @@ from ...model.messages import CLOCK_TOLERANCE_US, STALE
 from ...model.timelines.heads import Head, head_of
 from ..catalog.erasure_records import find_records
 from ..requests.single_calls import read_version
+from .change_batches import read_entries
 from .groups import Group, list_groups
 from .lag import measure_groups
-from .portions import read_entries
 from .positions import OtherGeneration, Place
 
 STUCK_S = 60.0  # without progress, after which a purge no longer waits for a group

@@ -38,9 +38,9 @@ class RateLimits:
     cold_bytes_per_s: float = 0.0
     cold_writes_per_s: float = 0.0
 
-    def times(self, portion: float) -> RateLimits:
-        """Return a portion of each limit."""
-        return RateLimits(*(portion * rate for rate in astuple(self)))
+    def times(self, fraction: float) -> RateLimits:
+        """Return a fraction of each limit."""
+        return RateLimits(*(fraction * rate for rate in astuple(self)))
 
 
 NO_LIMITS = RateLimits()

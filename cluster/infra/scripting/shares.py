@@ -44,15 +44,15 @@ class Site:
     """What a share gets from the process that does it.
 
     `progress`: tells the job how far it is; only the latest value is sure to arrive. `output`: hands the job a piece of
-    the result, and waits while the job is behind. `rate_portion`: the fraction of the job's rate limits that this share
-    may use now. `attempt`: from 0. `is_task`: it runs in another process than its job. `delay_s`: how long it has
+    the result, and waits while the job is behind. `rate_fraction`: the fraction of the job's rate limits that this
+    share may use now. `attempt`: from 0. `is_task`: it runs in another process than its job. `delay_s`: how long it has
     waited for its turn, at least.
     """
 
     connection: Connection | None
     progress: Callable[[Any], None] = lambda _: None
     output: Callable[[Any], Awaitable[None]] = _discard
-    rate_portion: Callable[[], float] = lambda: 1.0
+    rate_fraction: Callable[[], float] = lambda: 1.0
     attempt: int = 0
     is_task: bool = False
     delay_s: float = 0.0
@@ -133,20 +133,20 @@ class Runner:
                 self._at_work += 1
                 try:
                     progress, output = share.on_progress, share.on_output
-                    site = Site(self.connection, progress, output, rate_portion, attempt, delay_s=self._delay_s())
+                    site = Site(self.connection, progress, output, rate_fraction, attempt, delay_s=self._delay_s())
                     return await share.work(site)
                 finally:
                     self._at_work -= 1
 
-        def rate_portion() -> float:
-            return self._portion_here() / max(1, self._at_work)
+        def rate_fraction() -> float:
+            return self._fraction_here() / max(1, self._at_work)
 
         return work
 
     def _delay_s(self) -> float:
         return asyncio.get_running_loop().time() - self._handed_s
 
-    def _portion_here(self) -> float:
+    def _fraction_here(self) -> float:
         """Return the fraction of the rate limits that is left to this process."""
         return 1.0
 

@@ -187,7 +187,7 @@ async def _verify_share(
 
     comparison = _Comparison(site.view.routing, settings, table, with_repair, progress, buckets)
     if settings.limits_all_groups:
-        comparison.rate_portion = site.rate_portion
+        comparison.rate_fraction = site.rate_fraction
     return await drive(comparison.run(), site.transport)
 
 
@@ -220,7 +220,7 @@ class _Comparison:
         self.table = table
         self.with_repair = with_repair
         self.progress = progress
-        self.rate_portion: Callable[[], float] = lambda: 1.0
+        self.rate_fraction: Callable[[], float] = lambda: 1.0
         self.report = VerifyReport(buckets=len(buckets))
         self.group = 0
         self.live: list[int] = []
@@ -294,7 +294,7 @@ class _Comparison:
                 self._go_to_wanted(last)
             self._report_progress()
             spent_s = (yield Sleep(0)) - began_s
-            yield Sleep(max(0.0, len(reports) / (self.settings.timelines_per_s * self.rate_portion()) - spent_s))
+            yield Sleep(max(0.0, len(reports) / (self.settings.timelines_per_s * self.rate_fraction()) - spent_s))
         self._report_progress()
 
     def _go_to_wanted(self, bucket: int) -> None:

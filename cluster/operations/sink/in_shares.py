@@ -166,7 +166,7 @@ async def _sink_share(order: _Order, group: int, buckets: Sequence[int], site: S
         awaited=order.awaited,
     )
     sinker = Sinker(run, lambda now: site.progress((now.buckets_done, now.rows, now.raw_bytes)))
-    limits = NO_LIMITS if settings.limits == NO_LIMITS else lambda: settings.limits.times(site.rate_portion())
+    limits = NO_LIMITS if settings.limits == NO_LIMITS else lambda: settings.limits.times(site.rate_fraction())
     await drive(run.limited(sinker.execute(*order.work), limits), site.transport)
     return run.report
 

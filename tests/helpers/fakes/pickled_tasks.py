@@ -56,11 +56,11 @@ class PickledTasks(Runner):
     async def _place(self, shares: Sequence[Share[Any]]) -> list[Callable[[], Awaitable[Any]]]:
         return [partial(self._do, share, 1 / len(shares)) for share in shares]
 
-    async def _do(self, share: Share[Any], portion: float) -> Any:
+    async def _do(self, share: Share[Any], fraction: float) -> Any:
         self.names.append(share.name)
         if share.name != self._victim or self.zombie is not None:
-            return await self._task(share, 0, portion, self._cluster.client)
-        task = asyncio.create_task(self._task(share, 0, portion, self.paused))
+            return await self._task(share, 0, fraction, self._cluster.client)
+        task = asyncio.create_task(self._task(share, 0, fraction, self.paused))
         pause = asyncio.create_task(self.paused.has_paused.wait())
         await asyncio.wait([task, pause], return_when=asyncio.FIRST_COMPLETED)
         pause.cancel()
@@ -69,12 +69,12 @@ class PickledTasks(Runner):
         self.zombie = task
         if not self.repeats:
             await asyncio.Event().wait()
-        return await self._task(share, 1, portion, self._cluster.client)
+        return await self._task(share, 1, fraction, self._cluster.client)
 
-    async def _task(self, share: Share[Any], attempt: int, portion: float, transport: MemoryTransport) -> Any:
+    async def _task(self, share: Share[Any], attempt: int, fraction: float, transport: MemoryTransport) -> Any:
         work, needs = pickle.loads(pickle.dumps((share.work, share.needs)))
         for need in needs:
             need()
         connection = Connection(self._cluster.connect().view, transport)
-        site = Site(connection, share.on_progress, share.on_output, lambda: portion, attempt, is_task=True)
+        site = Site(connection, share.on_progress, share.on_output, lambda: fraction, attempt, is_task=True)
         return pickle.loads(pickle.dumps(await work(site)))

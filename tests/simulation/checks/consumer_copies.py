@@ -58,23 +58,23 @@ class ConsumerCopy:
 
     def wrong_in(self, work: Any, history: History) -> str:
         """Note a piece of work. Return an item that it removes although that was not deleted, "" if there is none."""
-        portion = work._delivery.portion
+        batch = work._delivery.batch
         for change in work.changes:
             if change.kind == "put":
                 key = item_key(change.timestamp, change.id)
                 self._puts[key] = max(change.version, self._puts.get(key, 0))
             else:
                 self._deletions.append((history.version, change))
-        if not (portion.sweep and portion.missed_deletions) or history.jump_to:
+        if not (batch.sweep and batch.missed_deletions) or history.jump_to:
             return ""
-        through = Sweep.decode(portion.sweep).through
+        through = Sweep.decode(batch.sweep).through
         for key, row in history.items(history.version).items():
             place = split_item_key(key)
-            for change in [change for change in portion.changes if is_removed_by(change, place)]:
+            for change in [change for change in batch.changes if is_removed_by(change, place)]:
                 if change.kind == "clear":
                     last = change.version - 1
                 else:  # one that has expired may go with a range that was deleted before it was written
-                    last = portion.position if place[0] < self._horizon() else through
+                    last = batch.position if place[0] < self._horizon() else through
                 if row.version <= last:
                     return f"{change} removes {place}"
         return ""

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 from timetier.cluster.access.catalog import change_waits, table_changes
-from timetier.cluster.access.consumers import beginning, behind, group_calls, portions, positions, sweeps
+from timetier.cluster.access.consumers import beginning, behind, change_batches, group_calls, positions, sweeps
 from timetier.cluster.access.requests.write_requests import WriteRequest
 from timetier.cluster.api.client.consumers import backlogs, worker
 from timetier.cluster.errors import OutcomeUnknown, Unavailable
@@ -54,26 +54,26 @@ class _Logged(list[Any]):
 def tighten_consumers(patch: pytest.MonkeyPatch) -> None:
     """Make all limits so small that a run reaches them."""
 
-    def from_log(*arguments: Any, read: Any = portions._from_log) -> Any:
-        portion = read(*arguments)
-        return portion._replace(changes=_Logged(portion.changes))
+    def from_log(*arguments: Any, read: Any = change_batches._from_log) -> Any:
+        batch = read(*arguments)
+        return batch._replace(changes=_Logged(batch.changes))
 
-    patch.setattr(portions, "_from_log", from_log)
+    patch.setattr(change_batches, "_from_log", from_log)
     patch.setattr(beginning, "MOST_SKEW_US", 0)  # its clocks differ by more than a run lasts
     patch.setattr(kept_changes, "ROW_ENTRIES", 2)
-    patch.setattr(sweeps, "PORTION_GAPS", 2)
+    patch.setattr(sweeps, "BATCH_GAPS", 2)
     patch.setattr(table_changes, "PAGE_TIMELINES", 2)
     patch.setattr(group_calls, "LONGEST_RETRY_S", 1.0)
     patch.setattr(later_changes, "SLICES_PER_ANSWER", 2)
-    patch.setattr(portions, "_SHORT_ITEMS", 2)
+    patch.setattr(change_batches, "_SHORT_ITEMS", 2)
     patch.setattr(behind, "OWNERS_A_READ", 2)
     patch.setattr(worker, "BACKLOGS_AT_ONCE", 1)
     patch.setattr(behind, "LONGEST_PROBLEM_S", 1.0)
     patch.setattr(behind, "FEW_OWNERS", 4)
     patch.setattr(backlogs, "PAGE_ITEMS", 2)
     patch.setattr(backlogs, "KEYS_IN_MEMORY", 2)
-    for module in (portions, backlogs):
-        patch.setattr(module, "PORTION_CHANGES", 2)
+    for module in (change_batches, backlogs):
+        patch.setattr(module, "BATCH_CHANGES", 2)
     for module in (change_waits, worker):
         patch.setattr(module, "LONGEST_WAIT_S", 2.0)
 
@@ -229,9 +229,9 @@ class SimConsumers:
 
     async def _finish(self, work: Any, count: int, *, wait: bool) -> None:
         """Report that so many changes are done."""
-        owner, portion = work.owner, work._delivery.portion
-        rest = portion.changes[work._delivery.start + count :]
-        version = rest[0].version - 1 if rest else portion.version  # gaps have the one after the position
+        owner, batch = work.owner, work._delivery.batch
+        rest = batch.changes[work._delivery.start + count :]
+        version = rest[0].version - 1 if rest else batch.version  # gaps have the one after the position
         self._handled.update((owner, change.version, _told(change)) for change in work.changes[:count])
         self._done[owner] = max(self._done[owner], version)
         await work.done(through=work.changes[count - 1] if count < len(work.changes) else None, wait=wait)
@@ -239,8 +239,8 @@ class SimConsumers:
             self._saved[owner] = max(self._saved[owner], version)
 
     def _check(self, name: str, work: Any, saved_at_start: Counter[str]) -> None:
-        world, owner, portion = self._world, work.owner, work._delivery.portion
-        history, position, version = self._history(owner), portion.position, portion.version
+        world, owner, batch = self._world, work.owner, work._delivery.batch
+        history, position, version = self._history(owner), batch.position, batch.version
         what = f"{name}: {owner} from {position} to {version}{', with a gap' * work.missed_deletions}"
         world.trace.note(name, f"gets {what}")
         self.changes += len(work.changes)
@@ -250,21 +250,21 @@ class SimConsumers:
         if version > history.version:
             world.report(IN_ORDER, f"{what}, but only {history.version} is chosen")
             return
-        if position < history.jump_to <= version and not (work.missed_deletions or portion.sweep):
+        if position < history.jump_to <= version and not (work.missed_deletions or batch.sweep):
             world.report(IN_ORDER, f"{what}, but a loss was accepted in between")
         if wrong := self._copies[owner].kept(history, position) or self._copies[owner].wrong_in(work, history):
             world.report(DELETIONS_ARRIVE, f"{what}: {wrong}")
-        is_sweep = portion.sweep and work.missed_deletions
+        is_sweep = batch.sweep and work.missed_deletions
         later = self._written(history, position, history.version) if is_sweep else []
         # With a jump, a log may have gone without leaving a summary of its deletions.
         if is_sweep and all(kind == PUT for _, (kind, *_) in later) and not history.jump_to:
             world.report(DELETIONS_ARRIVE, f"{what}, but nothing was deleted since")
-        got = [] if is_sweep else [(change.version, _told(change)) for change in portion.changes]
+        got = [] if is_sweep else [(change.version, _told(change)) for change in batch.changes]
         if any((owner, *one) not in self._handled for one in got[: work._delivery.start]):
             world.report(IN_ORDER, f"{what}: it begins within a version, after changes that are not done")
         self._check_all_changes(what, owner, got, version)
         written = self._written(history, position, version)
-        is_logged = isinstance(portion.changes, _Logged) or any(told[0] != PUT for _, told in got)
+        is_logged = isinstance(batch.changes, _Logged) or any(told[0] != PUT for _, told in got)
         existing = {(row.version, split_item_key(key)) for key, row in history.items(history.version).items()}
         if not is_logged:
             written = sorted((one for one in written if one[1][0] == PUT), key=lambda one: (one[0], one[1][1]))

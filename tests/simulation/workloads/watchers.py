@@ -259,7 +259,7 @@ def tighten(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(subscriptions, "STAY_S", 2.0)
     patch.setattr(watch, "PAGE_ITEMS", 2)
     patch.setattr(backlogs, "PAGE_ITEMS", 2)
-    patch.setattr(backlogs, "PORTION_CHANGES", 2)
+    patch.setattr(backlogs, "BATCH_CHANGES", 2)
     patch.setattr(watchers, "ENTRIES_PER_STEP", 3)
     patch.setattr(watchers, "KEPT_S", 0.5)
 

@@ -16,8 +16,8 @@ from collections.abc import Awaitable, Callable
 from operator import attrgetter
 from typing import Any, NamedTuple, Protocol
 
+from ....access.consumers.change_batches import BATCH_BYTES, BATCH_CHANGES, as_changes
 from ....access.consumers.group_calls import OwnerChanges
-from ....access.consumers.portions import PORTION_BYTES, PORTION_CHANGES, as_changes
 from ....access.requests.pages import Page
 from ....access.requests.read_requests import ReadQueries, ReadResults
 from ....access.requests.spans import TimelineSpan
@@ -57,7 +57,7 @@ class _Segment(NamedTuple):
 
 
 class Backlog:
-    """The items of one owner after a position, up to the version of a portion that `is_long`."""
+    """The items of one owner after a position, up to the version of a batch that `is_long`."""
 
     def __init__(self, store: ItemReads, later_spans: LaterSpans, timeline: bytes, long: OwnerChanges) -> None:
         self.position = long.position
@@ -73,16 +73,16 @@ class Backlog:
         """Return whether it can continue at a position."""
         return self.position <= position < self._version
 
-    async def portion_after(self, position: int, most: int | None, *, keeps_keys: bool) -> OwnerChanges:
-        """Return the next portion, of about `most` changes. After an error the backlog must not be used again."""
-        self.position, most = position, min(most or PORTION_CHANGES, PORTION_CHANGES)
+    async def batch_after(self, position: int, most: int | None, *, keeps_keys: bool) -> OwnerChanges:
+        """Return the next batch, of about `most` changes. After an error the backlog must not be used again."""
+        self.position, most = position, min(most or BATCH_CHANGES, BATCH_CHANGES)
         while self._keys and self._keys[0].version <= position:
             self._keys.popleft()
         if not self._keys:
             await self._collect_keys(KEYS_IN_MEMORY if keeps_keys else most)
         taken, size, version = list[_Key](), 0, self._known
         for key in self._keys:
-            if (len(taken) >= most or size >= PORTION_BYTES) and key.version != taken[-1].version:
+            if (len(taken) >= most or size >= BATCH_BYTES) and key.version != taken[-1].version:
                 version = taken[-1].version
                 break
             taken.append(key)

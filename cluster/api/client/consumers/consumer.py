@@ -71,7 +71,7 @@ class BaseWork(Generic[V]):
         self._delivery = turn
         self._decode = decode
         self._failures = turn.owner.failures
-        self._reached = turn.start  # the index in the portion up to which it is done
+        self._reached = turn.start  # the index in the batch up to which it is done
         self._ended_by = ""
         self._written: dict[str, Written] = {}  # by key
         self._changes: TrackedChanges[Change[V]] | None = None  # a fork can leave the lock of `cached_property` held
@@ -81,7 +81,7 @@ class BaseWork(Generic[V]):
     @property
     def owner(self) -> str | bytes:
         """The owner whose timeline has changed: a `str` if it is UTF-8."""
-        return as_text(self._delivery.portion.owner)
+        return as_text(self._delivery.batch.owner)
 
     @property
     def changes(self) -> list[Change[V]]:
@@ -96,7 +96,7 @@ class BaseWork(Generic[V]):
 
     def _decoded(self) -> list[Change[V]]:
         owner, decode, delivery = self.owner, self._decode, self._delivery
-        changes: list[Change[Any]] = delivery.portion.changes[delivery.start : delivery.end]
+        changes: list[Change[Any]] = delivery.batch.changes[delivery.start : delivery.end]
         if changes and type(changes[0].owner) is not type(owner):
             changes = [Change(owner, *change[1:]) for change in changes]
         return (
@@ -111,7 +111,7 @@ class BaseWork(Generic[V]):
 
         They are a "clear", or a "clear_range" for each gap between the items where something may have been deleted.
         """
-        return self._delivery.portion.missed_deletions
+        return self._delivery.batch.missed_deletions
 
     @property
     def failures(self) -> int:
@@ -127,15 +127,15 @@ class BaseWork(Generic[V]):
         `KeyReused`. After a reset all keys are new. The group's cluster remembers the key for as long as the change can
         come again.
         """
-        portion, deleted_at = self._delivery.portion, 0
-        if portion.missed_deletions and getattr(change, "kind", "") == "clear_range":
-            sweep = Sweep.decode(portion.sweep)  # after an erasure it does not know which deletions have followed
+        batch, deleted_at = self._delivery.batch, 0
+        if batch.missed_deletions and getattr(change, "kind", "") == "clear_range":
+            sweep = Sweep.decode(batch.sweep)  # after an erasure it does not know which deletions have followed
             deleted_at = sweep.through if sweep.cleared else max((span.version for span in sweep.spans), default=0)
         key = work_key(
             self._worker.table,
             self._worker.options.group,
             self._delivery.behind.lease.generation,
-            portion.owner,
+            batch.owner,
             change,
             part,
             deleted_at,
@@ -174,7 +174,7 @@ class BaseWork(Generic[V]):
             # A version can change one item twice, so the very object counts first.
             same = (at for at, candidate in enumerate(self._changes or (), delivery.start) if candidate is change)
             for index in chain(same, indexes := range(delivery.start, delivery.end)):
-                if index in indexes and _place_of(delivery.portion.changes[index]) == _place_of(change):
+                if index in indexes and _place_of(delivery.batch.changes[index]) == _place_of(change):
                     return index
         raise InvalidRequest(f"through: pass one of the `changes` of this work of owner {self.owner!r}")
 

@@ -8,6 +8,15 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from ....access.catalog.table_changes import ChangesPage
+from ....access.consumers.change_batches import (
+    BATCH_BYTES,
+    OwnerBeyondLog,
+    bytes_of,
+    find_unreadable,
+    later_spans,
+    read_batches,
+    read_beyond_logs,
+)
 from ....access.consumers.erased_owners import without_erased
 from ....access.consumers.group_calls import (
     SLOW,
@@ -22,15 +31,6 @@ from ....access.consumers.group_calls import (
 )
 from ....access.consumers.groups import Group
 from ....access.consumers.losses import note_evident_losses
-from ....access.consumers.portions import (
-    PORTION_BYTES,
-    OwnerBeyondLog,
-    bytes_of,
-    find_unreadable,
-    later_spans,
-    read_beyond_logs,
-    read_portions,
-)
 from ....access.consumers.positions import STATE_TABLE, OtherGeneration, Place
 from ....errors import Corrupt, TooLarge, Unavailable
 from ....infra.scripting.effects import Script
@@ -95,59 +95,59 @@ class DirectGroup:
         current += [OwnerChanges(owner, at, at, []) for owner, _, at, *_ in places if at >= wanted[owner].version]
         behind = [place for place in places if place.position < wanted[place.owner].version]
         if behind:
-            portions, beyond = await self._run(read_portions(self._store.view, behind, wanted))
+            batches, beyond = await self._run(read_batches(self._store.view, behind, wanted))
             if beyond:
-                portions += await self._beyond_logs(beyond, PORTION_BYTES - sum(map(bytes_of, portions)), is_urgent)
-                await self._run(note_evident_losses(self._store.view, self._group, generation, beyond, portions))
-            current += await self._whole_portions(portions, is_urgent)
+                batches += await self._beyond_logs(beyond, BATCH_BYTES - sum(map(bytes_of, batches)), is_urgent)
+                await self._run(note_evident_losses(self._store.view, self._group, generation, beyond, batches))
+            current += await self._whole_batches(batches, is_urgent)
         group, has_sweeps = self._group, all(asked.sweep is not None for asked in owners)
         return await self._run(
             without_erased(self._store.view, group.table, group.name, current, has_sweeps=has_sweeps)
         )
 
     async def _beyond_logs(self, owners: list[OwnerBeyondLog], room: int, is_urgent: bool) -> list[OwnerChanges]:
-        """Return portions of about `room` bytes. After a failure the others share one time-out, however many."""
-        view, portions = self._store.view, list[OwnerChanges]()
+        """Return batches of about `room` bytes. After a failure the others share one time-out, however many."""
+        view, batches = self._store.view, list[OwnerChanges]()
         while owners and room > 0:
             try:
                 async with asyncio.timeout(PATIENCE_S if is_urgent else None):
                     some = await self._run(read_beyond_logs(view, owners[:_PAGES_AT_ONCE]))
             except TimeoutError:
                 break
-            portions += some
+            batches += some
             owners, room = owners[_PAGES_AT_ONCE:], room - sum(map(bytes_of, some))
-            if owners and any(portion.problem for portion in some):
+            if owners and any(batch.problem for batch in some):
                 if is_urgent:
                     break
                 failed, owners = await self._run(find_unreadable(view, owners))
-                portions += failed
+                batches += failed
         else:
-            return portions
-        return portions + [unreadable(place.owner, place.position, SLOW) for place, *_ in owners]
+            return batches
+        return batches + [unreadable(place.owner, place.position, SLOW) for place, *_ in owners]
 
-    async def _whole_portions(self, portions: list[OwnerChanges], is_urgent: bool) -> list[OwnerChanges]:
-        """Return as many portions as fit, with whole values. The parts of these may have sunk."""
-        whole, room, is_slow = [], 2 * PORTION_BYTES, False
-        for portion in portions:
-            if room <= 0 and not portion.problem:
+    async def _whole_batches(self, batches: list[OwnerChanges], is_urgent: bool) -> list[OwnerChanges]:
+        """Return as many batches as fit, with whole values. The parts of these may have sunk."""
+        whole, room, is_slow = [], 2 * BATCH_BYTES, False
+        for batch in batches:
+            if room <= 0 and not batch.problem:
                 continue
-            size = bytes_of(portion)
-            if not all(is_whole(change.id, change.value) for change in portion.changes):
+            size = bytes_of(batch)
+            if not all(is_whole(change.id, change.value) for change in batch.changes):
                 try:
-                    async with asyncio.timeout(PATIENCE_S * (1 + size / PORTION_BYTES) if is_urgent else None):
-                        portion = portion if is_slow else await self._with_whole_values(portion)
+                    async with asyncio.timeout(PATIENCE_S * (1 + size / BATCH_BYTES) if is_urgent else None):
+                        batch = batch if is_slow else await self._with_whole_values(batch)
                 except TimeoutError:
                     is_slow = True
                 if is_slow:
-                    portion, size = unreadable(portion.owner, portion.position, SLOW), 0
-            whole.append(portion)
+                    batch, size = unreadable(batch.owner, batch.position, SLOW), 0
+            whole.append(batch)
             room -= size
         return whole
 
-    async def _with_whole_values(self, portion: OwnerChanges) -> OwnerChanges:
+    async def _with_whole_values(self, batch: OwnerChanges) -> OwnerChanges:
         """Replace heads by their values. One whose parts are gone is left out: it no longer waits for the group."""
-        place, changes = self._place(portion.owner, portion.position), []
-        for change in portion.changes:
+        place, changes = self._place(batch.owner, batch.position), []
+        for change in batch.changes:
             if is_whole(change.id, change.value):
                 changes.append(change)
                 continue
@@ -155,12 +155,12 @@ class DirectGroup:
             try:
                 joined = await self._whole_values.join([(place.timeline, stored)])
             except (Corrupt, TooLarge, Unavailable) as error:
-                return unreadable(portion.owner, portion.position, error.message)
+                return unreadable(batch.owner, batch.position, error.message)
             if joined:
                 changes.append(change._replace(value=joined[0].value))
             elif change.is_last and changes:
                 changes[-1] = changes[-1]._replace(is_last=True)
-        return portion._replace(changes=changes)
+        return batch._replace(changes=changes)
 
     async def later_spans(self, owner: bytes, position: int, version: int) -> list[tuple[int, int]]:
         return await self._run(later_spans(self._store.view, self._place(owner, position), version))

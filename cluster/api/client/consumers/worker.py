@@ -205,7 +205,7 @@ class Worker:
         return TimeoutError(f"{self} is not drained {within}: work pauses or is held, see `timetier consumers`")
 
     def report(self, delivery: Delivery, outcome: Outcome | int) -> Save | None:
-        """Begin to save the outcome of a delivery, or the index in its portion up to which it is done."""
+        """Begin to save the outcome of a delivery, or the index in its batch up to which it is done."""
         state, now = self._state, self.loop.time()
         save = state.advance(delivery, outcome, now) if isinstance(outcome, int) else state.end(delivery, outcome, now)
         self.tasks.notify()
@@ -374,7 +374,7 @@ class Worker:
                 behind.wake(max(due, self.loop.time()))
                 self.tasks.notify()
 
-    # ------------------------------------------------------------ reading their portions
+    # ------------------------------------------------------------ reading their batches
 
     async def _keep_reading(self, behind: OwnersBehind) -> None:
         while await self.tasks.until(behind.wants_read):
@@ -388,14 +388,14 @@ class Worker:
         asked = {owner.name: owner for owner in owners}
         wanted, is_urgent = list(map(self._state.asking_for, owners)), not owners[0].is_slow
         try:
-            portions = await self._calls.read(behind.lease.generation, wanted, is_urgent)
+            batches = await self._calls.read(behind.lease.generation, wanted, is_urgent)
         except VersionConflict:
             raise
         except Exception as error:  # what concerns the whole worker ends it at the next renewal
             self._read_failed(behind, owners, error)
             return
-        for portion in portions:
-            self._arrived(behind, asked.pop(portion.owner), portion)
+        for batch in batches:
+            self._arrived(behind, asked.pop(batch.owner), batch)
         behind.put_back(list(asked.values()))
         self.tasks.notify()
 
@@ -409,33 +409,33 @@ class Worker:
             keeps_keys = len(behind.backlogs) <= BACKLOGS_AT_ONCE
             overdue = self.loop.call_later(_SLOW_SCAN_S, self._pass_backlogs, behind)
             try:
-                portion = await backlog.portion_after(long.position, self.options.max_changes, keeps_keys=keeps_keys)
+                batch = await backlog.batch_after(long.position, self.options.max_changes, keeps_keys=keeps_keys)
             except Exception as error:
                 self._read_failed(behind, [owner], error)
                 return
             finally:
                 overdue.cancel()
-        portion = long._replace(version=portion.version, changes=portion.changes, is_long=False)
-        if report := report_of_loss(portion):
+        batch = long._replace(version=batch.version, changes=batch.changes, is_long=False)
+        if report := report_of_loss(batch):
             with suppress(TimeTierError):  # a figure must hold up no work
                 await self._calls.read(behind.lease.generation, [report], True)
-        if not backlog.covers(portion.version):
+        if not backlog.covers(batch.version):
             del behind.backlogs[owner.name]
-        self._arrived(behind, owner, portion)
+        self._arrived(behind, owner, batch)
 
     def _pass_backlogs(self, behind: OwnersBehind) -> None:
         behind.pass_backlogs()
         self.tasks.notify()
 
-    def _arrived(self, behind: OwnersBehind, owner: Owner, portion: OwnerChanges) -> None:
-        if portion.problem == SLOW:
+    def _arrived(self, behind: OwnersBehind, owner: Owner, batch: OwnerChanges) -> None:
+        if batch.problem == SLOW:
             behind.set_slow(owner)
-        elif portion.problem:
-            self._read_failed(behind, [owner], portion.problem)
-        elif behind.arrived(owner, portion, self.loop.time()):
-            self._state.skip(owner, portion, self.loop.time())
-        elif portion.is_long:
-            self.tasks.spawn(behind, self._read_backlog(behind, owner, portion))
+        elif batch.problem:
+            self._read_failed(behind, [owner], batch.problem)
+        elif behind.arrived(owner, batch, self.loop.time()):
+            self._state.skip(owner, batch, self.loop.time())
+        elif batch.is_long:
+            self.tasks.spawn(behind, self._read_backlog(behind, owner, batch))
 
     def _read_failed(self, behind: OwnersBehind, owners: list[Owner], problem: object) -> None:
         behind.read_failed(owners, self.loop.time())

@@ -19,8 +19,8 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Any, NamedTuple, Protocol
 
+from ....access.consumers.change_batches import later_spans, read_entries
 from ....access.consumers.group_calls import OwnerChanges
-from ....access.consumers.portions import later_spans, read_entries
 from ....access.consumers.positions import Place
 from ....access.requests.pages import Page
 from ....access.requests.read_requests import ItemResults, ReadQueries
@@ -83,7 +83,7 @@ class NewerItems:
     def __init__(self, store: _Store, room: Callable[[], AbstractAsyncContextManager[None]] = nullcontext) -> None:
         self._store = store
         self._room = room
-        self._begun: dict[bytes, tuple[Backlog, _Heads]] = {}  # by timeline; a backlog keeps no keys between portions
+        self._begun: dict[bytes, tuple[Backlog, _Heads]] = {}  # by timeline; a backlog keeps no keys between batches
 
     async def after(self, timeline: bytes, position: int, most_versions: int) -> list[WatchedEntry]:
         """Return the next entries; none if the items can't stand for them, or if over `most_versions` are missing.
@@ -99,14 +99,14 @@ class NewerItems:
             begun = Backlog(heads, partial(self._later_spans, timeline), timeline, long), heads
         backlog, heads = begun
         async with self._room():
-            portion = await backlog.portion_after(position, None, keeps_keys=False)
+            batch = await backlog.batch_after(position, None, keeps_keys=False)
             logs = await self._logs_if_only_added(place, heads.version)
         if logs is None:
             return []
-        entries = _unbroken_entries(portion, logs.summary.empty)
-        if position + len(entries) < min(portion.version, logs.floor):
+        entries = _unbroken_entries(batch, logs.summary.empty)
+        if position + len(entries) < min(batch.version, logs.floor):
             return []
-        if portion.version < logs.floor:
+        if batch.version < logs.floor:
             self._begun[timeline] = begun
         return entries
 
@@ -130,11 +130,11 @@ class NewerItems:
         return None
 
 
-def _unbroken_entries(portion: OwnerChanges, empty: Sequence[int]) -> list[WatchedEntry]:
-    """Return the entries of a portion, up to the first version that has no puts and is not among the `empty` ones."""
+def _unbroken_entries(batch: OwnerChanges, empty: Sequence[int]) -> list[WatchedEntry]:
+    """Return the entries of a batch, up to the first version that has no puts and is not among the `empty` ones."""
     entries: list[WatchedEntry] = []
-    puts = {version: list(its) for version, its in groupby(portion.changes, attrgetter("version"))}
-    for version in range(portion.position + 1, portion.version + 1):
+    puts = {version: list(its) for version, its in groupby(batch.changes, attrgetter("version"))}
+    for version in range(batch.position + 1, batch.version + 1):
         if its := puts.get(version):
             keys, values = [item_key(put.timestamp, put.id) for put in its], [put.value for put in its]
             entries.append(WatchedEntry(version, its[0].written_us, bytes((PUT,)) * len(its), keys, values))

@@ -53,7 +53,7 @@ class RemoteGroup:
         body = consumers.WorkBody(generation, owners)
         prefer = consumers.URGENT if is_urgent else ""
         found = await self._call("POST", f"{self._path}/work", consumers.Portions, body, prefer=prefer)
-        return list(map(consumers.portion_of, found.portions))
+        return list(map(consumers.batch_of, found.portions))
 
     async def later_spans(self, owner: bytes, position: int, version: int) -> list[tuple[int, int]]:
         body = consumers.SpansBody(owner, position, version)

@@ -11,8 +11,8 @@ from msgspec import UNSET
 
 from ....access.catalog.change_waits import first_with_news
 from ....access.catalog.table_changes import ChangesPage
+from ....access.consumers.change_batches import BATCH_BYTES
 from ....access.consumers.group_calls import SLOW, GroupCalls, Lease, NotesPage, OwnerChanges
-from ....access.consumers.portions import PORTION_BYTES
 from ....model.keys import MAX_BATCH_ITEMS, MAX_VALUE_BYTES, owner_bytes
 from ....model.messages import ITEM_BYTES
 from ....model.timelines.partitions import set_of
@@ -87,27 +87,27 @@ async def read_work(request: Request) -> consumers.Portions:
 
     With `Prefer: wait=1` it hardly waits for the cold tier: owners that need that get a `problem`.
     """
-    call, portions = request.call, await _read_portions(request, is_urgent=True)
-    problems = {portion.problem for portion in portions}
+    call, batches = request.call, await _read_batches(request, is_urgent=True)
+    problems = {batch.problem for batch in batches}
     if SLOW in problems and all(problems) and call.request.headers.get("Prefer") != consumers.URGENT:
         # Only a few wait for the cold tier, or its outage would leave no slots and no memory for other reads.
         call.release_large()
         await call.acquire_queued(call.limits.slow_work, 1, QUEUE_TIMEOUT_S)
         try:
-            portions = await _read_portions(request, is_urgent=False)
+            batches = await _read_batches(request, is_urgent=False)
         finally:
             call.limits.slow_work.release(call)
-    return consumers.Portions(list(map(consumers.portion_as_json, portions)))
+    return consumers.Portions(list(map(consumers.batch_as_json, batches)))
 
 
-async def _read_portions(request: Request, *, is_urgent: bool) -> list[OwnerChanges]:
+async def _read_batches(request: Request, *, is_urgent: bool) -> list[OwnerChanges]:
     calls, call = _calls(request), request.call
-    async with scan_slot(call, 3 * PORTION_BYTES):
+    async with scan_slot(call, 3 * BATCH_BYTES):
         with memory_from(call.reserve_large_json):
-            portions = await calls.read(request.body.generation, request.body.owners, is_urgent)
-        sizes = [len(change.value) for portion in portions for change in portion.changes]
+            batches = await calls.read(request.body.generation, request.body.owners, is_urgent)
+        sizes = [len(change.value) for batch in batches for change in batch.changes]
         await call.reserve(sum(size for size in sizes if size <= MAX_VALUE_BYTES) * 4 // 3 + len(sizes) * ITEM_BYTES)
-    return portions
+    return batches
 
 
 async def get_later_spans(request: Request) -> consumers.Spans:

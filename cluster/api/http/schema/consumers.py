@@ -115,11 +115,9 @@ class Saved(Struct):
     """All is saved."""
 
 
-def portion_as_json(portion: calls.OwnerChanges) -> Portion:
+def batch_as_json(batch: calls.OwnerChanges) -> Portion:
     """Convert a portion, for a `large_json.Document`. Its changes don't repeat the owner."""
-    return Portion(
-        portion.owner, portion.position, portion.version, list(map(_change_as_json, portion.changes)), *portion[4:]
-    )
+    return Portion(batch.owner, batch.position, batch.version, list(map(_change_as_json, batch.changes)), *batch[4:])
 
 
 def _change_as_json(change: Change) -> events.Change:
@@ -131,7 +129,7 @@ def _change_as_json(change: Change) -> events.Change:
     return found
 
 
-def portion_of(found: Portion) -> calls.OwnerChanges:
+def batch_of(found: Portion) -> calls.OwnerChanges:
     """Invert `portion_as_json`."""
     changes = [change_of(found.owner, change) for change in found.changes]
     flags = found.missed_deletions, found.is_long, found.problem, found.done_us, found.sweep

@@ -1,4 +1,4 @@
-"""What a timeline has got after a version, for consumers (*pure*); see `consumers/portions.py`."""
+"""What a timeline has got after a version, for consumers (*pure*); see `consumers/change_batches.py`."""
 
 from __future__ import annotations
 

@@ -55,13 +55,13 @@ RateLimiter = Callable[[int], Awaitable[None]]
 
 
 def rate_limiter(
-    bytes_per_s: float, now: Callable[[], float], portion: Callable[[], float] = lambda: 1.0
+    bytes_per_s: float, now: Callable[[], float], fraction: Callable[[], float] = lambda: 1.0
 ) -> RateLimiter:
-    """Return a function that limits the rate to the present `portion` of `bytes_per_s`, 0 for no limit."""
+    """Return a function that limits the rate to the present `fraction` of `bytes_per_s`, 0 for no limit."""
     tokens = TokenBucket(0.0, now())
 
     async def limiter(nbytes: int) -> None:
-        tokens.set_rate(bytes_per_s * portion(), now())
+        tokens.set_rate(bytes_per_s * fraction(), now())
         tokens.take(nbytes, now())
         if wait_s := tokens.wait_s(now()):
             await asyncio.sleep(wait_s)

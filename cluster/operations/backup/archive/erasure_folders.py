@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from ....access.catalog.erasure_records import erased_timeline, read_all_records
-from ....access.consumers.portions import read_entries
+from ....access.consumers.change_batches import read_entries
 from ....access.consumers.positions import Place
 from ....access.requests.single_calls import read_stored, read_version
 from ....base.support import formatting

@@ -53,7 +53,7 @@ class RestoreOrder(NamedTuple):
     erased: frozenset[bytes] = frozenset()
 
     def limiter(self, site: Site) -> RateLimiter:
-        return rate_limiter(self.settings.bytes_per_s, site.view.now, site.rate_portion)
+        return rate_limiter(self.settings.bytes_per_s, site.view.now, site.rate_fraction)
 
     def cold_tier(self, site: Site, limiter: RateLimiter) -> ColdTier:
         cold = ColdTier(site.view, site.transport, self.settings.calls, limiter, max_wait_s=self.settings.max_wait_s)

@@ -49,7 +49,7 @@ class BackupOrder:
 
     def limiter(self, site: Site) -> RateLimiter:
         """Return the limiter of a share's reads."""
-        return rate_limiter(self.settings.bytes_per_s, site.view.now, site.rate_portion)
+        return rate_limiter(self.settings.bytes_per_s, site.view.now, site.rate_fraction)
 
     def check_lease(self, site: Site) -> None:
         """Before each write: raise Unavailable if the backup has ended, or was overtaken. Blocks."""

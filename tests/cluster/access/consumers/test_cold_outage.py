@@ -7,7 +7,7 @@ import pytest
 from clusters.clocked_cluster import play
 from clusters.storage_cluster import DAY_US
 from servers.paired_gateway import start_paired
-from timetier.cluster.access.consumers import behind, portions
+from timetier.cluster.access.consumers import behind, change_batches
 from timetier.cluster.api.client.consumers import direct
 from timetier.cluster.api.http.client.store import connect
 from timetier.cluster.api.http.gateway.rights import Rights
@@ -119,7 +119,7 @@ def test_an_owner_beyond_its_log_that_has_not_sunk_is_found_among_those_that_hav
 @pytest.mark.full
 @WAYS
 def test_long_timelines_whose_beginning_has_sunk_hold_up_no_new_item(tmp_path, way, monkeypatch):
-    monkeypatch.setattr(portions, "_SHORT_ITEMS", 1)
+    monkeypatch.setattr(change_batches, "_SHORT_ITEMS", 1)
     monkeypatch.setattr(behind, "UNTRIED_OWNERS", 20)
 
     async def main(cluster):

@@ -283,7 +283,7 @@ def test_after_a_long_absence_every_item_that_exists_comes_once_by_version_also_
 ) -> None:
     for module, name, value in ((backlogs, "KEYS_IN_MEMORY", 60), (backlogs, "PAGE_ITEMS", 40)):
         monkeypatch.setattr(module, name, value)
-    monkeypatch.setattr(backlogs, "PORTION_CHANGES", 25)
+    monkeypatch.setattr(backlogs, "BATCH_CHANGES", 25)
     monkeypatch.setattr(worker, "BACKLOGS_AT_ONCE", 1)
     table, start = store.table("t"), 19_000 * DAY_US
     table.put_many([("long", start + day * DAY_US, b"years ago") for day in range(600)])

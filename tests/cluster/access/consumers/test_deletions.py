@@ -11,7 +11,7 @@ from clusters.three_tiers import NOW_US
 from support.copies import Copy, apply_change, copy_of
 from timetier import Batch
 from timetier.cluster.access.catalog.horizon_lowering import lower_horizons
-from timetier.cluster.access.consumers import portions, sweeps
+from timetier.cluster.access.consumers import change_batches, sweeps
 from timetier.cluster.api.client.consumers import backlogs
 from timetier.cluster.api.client.store import AsyncStore
 from timetier.cluster.model.keys import timeline_key
@@ -160,10 +160,10 @@ def test_the_gaps_between_the_longest_ids_are_bounds_that_a_read_takes(tmp_path)
 
 
 @pytest.mark.parametrize("max_changes", [None, 3])
-def test_a_long_sweep_comes_in_portions_and_outlasts_its_workers(tmp_path, monkeypatch, max_changes):
-    monkeypatch.setattr(sweeps, "PORTION_GAPS", 8)
-    monkeypatch.setattr(portions, "_SHORT_ITEMS", 5)
-    monkeypatch.setattr(backlogs, "PORTION_CHANGES", 8)
+def test_a_long_sweep_comes_in_batches_and_outlasts_its_workers(tmp_path, monkeypatch, max_changes):
+    monkeypatch.setattr(sweeps, "BATCH_GAPS", 8)
+    monkeypatch.setattr(change_batches, "_SHORT_ITEMS", 5)
+    monkeypatch.setattr(backlogs, "BATCH_CHANGES", 8)
 
     async def main(cluster):
         table, mirror = cluster.table, Mirror(cluster)
@@ -240,7 +240,7 @@ def test_the_done_part_of_a_version_stays_done_through_a_sweep(tmp_path):
 
 
 def test_a_log_that_turns_up_during_a_sweep_brings_nothing_back(tmp_path, monkeypatch):
-    monkeypatch.setattr(portions, "PORTION_CHANGES", 1)
+    monkeypatch.setattr(change_batches, "BATCH_CHANGES", 1)
 
     async def main(cluster):
         table, mirror = cluster.table, Mirror(cluster)

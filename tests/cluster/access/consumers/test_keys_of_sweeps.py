@@ -2,7 +2,7 @@
 
 import pytest
 from clusters.clocked_cluster import play
-from timetier.cluster.access.consumers import portions
+from timetier.cluster.access.consumers import change_batches
 
 from .test_deletions import OLD
 from .test_erasure_with_faults import erase
@@ -70,7 +70,7 @@ def test_a_gap_that_stands_for_later_deletions_has_another_key(tmp_path):
 
 @pytest.mark.parametrize("staying", [[], [b"stays"]])
 def test_the_clear_of_an_erasure_stands_for_no_later_deletion(tmp_path, monkeypatch, staying):
-    """A portion that ends before an erasure, as that of a lagging replica does, is replaced by its "clear"."""
+    """A batch that ends before an erasure, as that of a lagging replica does, is replaced by its "clear"."""
 
     async def main(cluster):
         await cluster.table.put("bob", OLD, b"")
@@ -81,7 +81,7 @@ def test_the_clear_of_an_erasure_stands_for_no_later_deletion(tmp_path, monkeypa
         await copy_under_keys(cluster, is_done=False)
         assert await copied(cluster) == [*staying, b"goes"]
         await cluster.table.delete("ann", OLD)
-        monkeypatch.setattr(portions, "PORTION_CHANGES", 1)
+        monkeypatch.setattr(change_batches, "BATCH_CHANGES", 1)
         await copy_under_keys(cluster, is_done=True)
         assert await copied(cluster) == staying
 

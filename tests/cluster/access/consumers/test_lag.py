@@ -167,8 +167,8 @@ def test_timelines_in_quarantine_hold_up_only_their_owners(tmp_path: Path, monke
         positions = Group(scene.store.view, "t", "g").positions
         for core in scene.cores():
             core.isolation.isolate(positions.timelines[positions.partition_of(b"unplaced")], ZeroDivisionError())
-        portions = await scene.calls.read(lease.generation, [Wanted(owner, 1) for owner in owners])
-        found = {one.owner: (len(one.changes), "quarantine" in one.problem) for one in portions}
+        batches = await scene.calls.read(lease.generation, [Wanted(owner, 1) for owner in owners])
+        found = {one.owner: (len(one.changes), "quarantine" in one.problem) for one in batches}
         assert found == {b"bad": (0, True), b"good": (1, False), b"unplaced": (0, True)}
         with pytest.raises(Unavailable, match="quarantine"):
             await scene.calls.save(lease.generation, [Progress(b"unplaced", 1), Progress(b"good", 1)])
@@ -199,8 +199,8 @@ def test_an_interrupted_start_from_now_is_continued_by_anybody(tmp_path: Path, m
         monkeypatch.setattr(groups, "_STEP_S", 60.0)
         lease, _ = await asyncio.gather(scene.create(), scene.create())
         await scene.write(OWNERS)
-        portions = await scene.calls.read(lease.generation, [Wanted(owner, 1) for owner in OWNERS])
-        assert {one.owner: one.position for one in portions} == {owner: 2 - at % 2 for at, owner in enumerate(OWNERS)}
+        batches = await scene.calls.read(lease.generation, [Wanted(owner, 1) for owner in OWNERS])
+        assert {one.owner: one.position for one in batches} == {owner: 2 - at % 2 for at, owner in enumerate(OWNERS)}
         assert (await scene.lag())["versions"] == len(OWNERS)
 
     play(tmp_path, body)
@@ -214,10 +214,10 @@ def test_single_puts_are_read_in_order_wherever_they_lie_and_however_large(tmp_p
             await scene.table.put("a", timestamp, value, id=item_id)
         changes: list[Any] = []
         while len(changes) < len(written):
-            (portion,) = await scene.calls.read(lease.generation, [Wanted(b"a", len(written))])
-            changes += portion.changes
-            assert portion.version == len(changes) and len(portion.changes) <= 4
-            await scene.calls.save(lease.generation, [Progress(b"a", portion.version)])
+            (batch,) = await scene.calls.read(lease.generation, [Wanted(b"a", len(written))])
+            changes += batch.changes
+            assert batch.version == len(changes) and len(batch.changes) <= 4
+            await scene.calls.save(lease.generation, [Progress(b"a", batch.version)])
         assert [(one.version, (one.timestamp, one.id, one.value)) for one in changes] == list(enumerate(written, 1))
 
     play(tmp_path, body)

@@ -56,7 +56,7 @@ async def resumed(cluster, owner, after, **options):
 
 @pytest.mark.parametrize("has_sunk", [False, True])
 def test_it_gets_what_a_watch_that_kept_up_has_got(tmp_path, monkeypatch, has_sunk):
-    monkeypatch.setattr(backlogs, "PORTION_CHANGES", 4)
+    monkeypatch.setattr(backlogs, "BATCH_CHANGES", 4)
 
     async def main(cluster):
         table = cluster.table
@@ -97,7 +97,7 @@ def test_batches_of_appends_that_share_an_instant_are_no_replacements(tmp_path):
 
 
 def test_writes_that_have_changed_nothing_are_passed_over(tmp_path, monkeypatch):
-    monkeypatch.setattr(backlogs, "PORTION_CHANGES", 1)
+    monkeypatch.setattr(backlogs, "BATCH_CHANGES", 1)
 
     async def main(cluster):
         shorten_logs(cluster)
@@ -153,7 +153,7 @@ def test_whatever_the_items_do_not_show_leads_to_a_restart(tmp_path):
 
 
 def test_a_batch_that_loses_an_item_while_the_watch_catches_up_is_not_passed_off_as_whole(tmp_path, monkeypatch):
-    monkeypatch.setattr(backlogs, "PORTION_CHANGES", 1)
+    monkeypatch.setattr(backlogs, "BATCH_CHANGES", 1)
 
     async def main(cluster):
         shorten_logs(cluster)

@@ -18,7 +18,7 @@ def test_a_few_run_at_a_time_and_divide_the_rate() -> None:
     async def work(number: int, site: Site) -> tuple[int, int, float]:
         running.append(site)
         await asyncio.sleep(1 + number / 100)
-        assert sum(one.rate_portion() for one in running) == pytest.approx(1)
+        assert sum(one.rate_fraction() for one in running) == pytest.approx(1)
         site.progress((1, number))
         site.progress((2, number))
         at_once = len(running)

@@ -61,7 +61,7 @@ from .group_calls import OwnerChanges, Wanted, unreadable
 from .positions import Place
 from .sweeps import OwnerToSweep, Sweep, clearing, joined_times, new_sweep, next_gaps
 
-PORTION_CHANGES, PORTION_BYTES = 1_000, 8 << 20  # a portion ends with the version that reaches one of these
+BATCH_CHANGES, BATCH_BYTES = 1_000, 8 << 20  # a batch ends with the version that reaches one of these
 _SHORT_ITEMS = 100  # a timeline of up to so many items is read whole, together with others
 _GAP_BYTES = 200
 _NO_ITEMS = timestamp_floor(MIN_TIMESTAMP)
@@ -81,10 +81,10 @@ class OwnerBeyondLog(NamedTuple):
     knows_deletions: bool = True
 
 
-def read_portions(
+def read_batches(
     view: View, places: Sequence[Place], asked: Mapping[bytes, Wanted]
 ) -> Script[tuple[list[OwnerChanges], list[OwnerBeyondLog]]]:
-    """Return the next portions from the logs, and the owners that are beyond theirs. The cold tier is not needed.
+    """Return the next batches from the logs, and the owners that are beyond theirs. The cold tier is not needed.
 
     It covers as many owners as fit, and one at least. All must be behind. Large values are heads.
     """
@@ -98,20 +98,20 @@ def read_portions(
     found, problems = yield from read_entries(view, places, with_deletions=with_deletions)
     logged = [(place, log) for place in places if (log := found.get(place.timeline)) and log.outcome != STALE]
     horizons = yield from _horizons(view, [log for _, log in logged])
-    portions = []
+    batches = []
     for place, entries in logged:
         if isinstance(horizon := horizons.get(bucket_of(place.timeline), MIN_TIMESTAMP), str):
-            portions.append(unreadable(place.owner, place.position, horizon))
+            batches.append(unreadable(place.owner, place.position, horizon))
         else:
-            portions.append(_from_log(place, entries, horizon))
+            batches.append(_from_log(place, entries, horizon))
     stale = [(place, log) for place in places if (log := found.get(place.timeline)) and log.outcome == STALE]
     beyond += [_beyond(place, log, asked[place.owner]) for place, log in stale]
     if problems:
         # After a crash no replica may know that the next entry was chosen. A strong read finds out.
         queries = ReadQueries(list(problems), [_NO_ITEMS] * len(problems), [1] * len(problems))
         yield from read_pages(view, queries, shared_timeout_s(view), own=True)
-    portions += [unreadable(owner, at, problems[key]) for owner, key, at, *_ in places if key in problems]
-    return portions, beyond
+    batches += [unreadable(owner, at, problems[key]) for owner, key, at, *_ in places if key in problems]
+    return batches, beyond
 
 
 def _beyond(place: Place, log: TimelineChanges, asked: Wanted) -> OwnerBeyondLog:
@@ -119,7 +119,7 @@ def _beyond(place: Place, log: TimelineChanges, asked: Wanted) -> OwnerBeyondLog
         return OwnerBeyondLog(place, knows_deletions=False)
     summary = DeletionSummary.decode(log.deletions)
     sweep = new_sweep(summary, place.position, was_tried=asked.was_tried)
-    if log.is_lost:  # the sweep remembers that for the later portions
+    if log.is_lost:  # the sweep remembers that for the later batches
         sweep = replace(sweep or Sweep(summary.through), is_lost=True)
     return OwnerBeyondLog(place, summary.through, sweep, must_clear=bool(sweep and sweep.cleared))
 
@@ -137,11 +137,11 @@ def _knowledge(log: TimelineChanges) -> tuple[bool, bool, int, int, int, bool]:
     )
 
 
-def bytes_of(portion: OwnerChanges) -> int:
-    """Return the size of the whole values of a portion, or of the bounds of its gaps."""
-    if portion.sweep and portion.missed_deletions:
-        return sum(_GAP_BYTES + 2 * len(change.id) for change in portion.changes)
-    values = [change.value for change in portion.changes]
+def bytes_of(batch: OwnerChanges) -> int:
+    """Return the size of the whole values of a batch, or of the bounds of its gaps."""
+    if batch.sweep and batch.missed_deletions:
+        return sum(_GAP_BYTES + 2 * len(change.id) for change in batch.changes)
+    values = [change.value for change in batch.changes]
     return sum(map(length_of, values) if has_head(values) else map(len, values))
 
 
@@ -230,7 +230,7 @@ def _from_log(place: Place, found: TimelineChanges, horizon: int) -> OwnerChange
             entries = (WatchedEntry(at, written, bytes((PUT,)), [key], [value]) for at, written, key, value in rows)
         else:
             columns = (
-                repeat(owner, PORTION_CHANGES),
+                repeat(owner, BATCH_CHANGES),
                 versions,
                 repeat("put"),
                 timestamps,
@@ -242,10 +242,10 @@ def _from_log(place: Place, found: TimelineChanges, horizon: int) -> OwnerChange
             version += len(changes)
     for entry in entries:
         if WIPE in entry.kinds and any(change.kind == "put" for change in changes):
-            break  # it may be an erasure: a portion that ends before one is replaced (`erased_owners.py`)
+            break  # it may be an erasure: a batch that ends before one is replaced (`erased_owners.py`)
         changes += changes_of(owner, entry, horizon)
         version, size = entry.version, size + sum(map(length_of, entry.values))
-        if len(changes) >= PORTION_CHANGES or size >= PORTION_BYTES:
+        if len(changes) >= BATCH_CHANGES or size >= BATCH_BYTES:
             break
     return OwnerChanges(place.owner, place.position, version, changes, done_us=place.done_us)
 
@@ -257,7 +257,7 @@ def _first_pages(owners: Sequence[OwnerBeyondLog]) -> ReadQueries:
 def find_unreadable(
     view: View, owners: Sequence[OwnerBeyondLog]
 ) -> Script[tuple[list[OwnerChanges], list[OwnerBeyondLog]]]:
-    """Return the portions of those for which `read_beyond_logs` would fail, and the others. It keeps no values."""
+    """Return the batches of those for which `read_beyond_logs` would fail, and the others. It keeps no values."""
     pages = yield from read_pages(view, _first_pages(owners), view.settings.timeout_s, own=True, values=False)
     places = [owner.place for owner in owners]
     failed = [unreadable(places[at].owner, places[at].position, error.message) for at, error in pages.errors.items()]
@@ -265,26 +265,26 @@ def find_unreadable(
 
 
 def read_beyond_logs(view: View, owners: Sequence[OwnerBeyondLog]) -> Script[list[OwnerChanges]]:
-    """Return the next portions of a few owners from their items, in any tier. Large values are heads."""
+    """Return the next batches of a few owners from their items, in any tier. Large values are heads."""
     pages = yield from read_pages(view, _first_pages(owners), view.settings.timeout_s, own=True)
-    portions, sweeping = [], []
+    batches, sweeping = [], []
     for index, (owner, version, items) in enumerate(zip(owners, pages.versions, pages.items, strict=True)):
         place, sweep, has_more = owner.place, owner.sweep, bool(pages.more[index])
         if index in pages.errors:
-            portions.append(unreadable(place.owner, place.position, pages.errors[index].message))
+            batches.append(unreadable(place.owner, place.position, pages.errors[index].message))
         elif sweep and owner.must_clear:
-            portions.append(clearing(place, sweep, has_items=bool(items) or has_more))
+            batches.append(clearing(place, sweep, has_items=bool(items) or has_more))
         elif sweep and sweep.is_unfinished:
             sweeping.append(OwnerToSweep(place, sweep, None if has_more else items[::-1]))
         else:
-            portions.append(_from_items(owner, min(version, owner.last), items, has_more))
-    return portions + (yield from next_gaps(view, sweeping))
+            batches.append(_from_items(owner, min(version, owner.last), items, has_more))
+    return batches + (yield from next_gaps(view, sweeping))
 
 
 def _from_items(owner: OwnerBeyondLog, version: int, newest: Sequence[Item], has_more: bool) -> OwnerChanges:
     name, _, position, done_us, _ = owner.place
     later = sorted((item for item in reversed(newest) if position < item.version <= version), key=attrgetter("version"))
-    is_long = has_more or sum([length_of(item.value) for item in later]) > PORTION_BYTES
+    is_long = has_more or sum([length_of(item.value) for item in later]) > BATCH_BYTES
     changes, sweep = [] if is_long else as_changes(name, later), owner.sweep.encode() if owner.sweep else b""
     return OwnerChanges(name, position, version, changes, not owner.knows_deletions, is_long, "", done_us, sweep)
 
