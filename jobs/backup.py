@@ -41,7 +41,7 @@ from ..cluster.operations.backup.salvage.survivors import with_survivors_hint
 from ..cluster.operations.backup.take.held_up import require_groups, require_no_loss, unless_held_up
 from ..cluster.operations.backup.take.order import BackupSettings
 from ..cluster.operations.backup.take.take import BackupProgress, BackupReport, backup_name, take_backup
-from ..cluster.operations.backup.upkeep.check import check_in_shares
+from ..cluster.operations.backup.upkeep.check import check_in_subtasks
 from ..cluster.operations.backup.upkeep.prune import prune_backups
 from ..cluster.operations.sink.settings import SinkSettings
 from ..cluster.operations.sink.storage_calls import tables_in_use
@@ -115,7 +115,7 @@ async def run_backup(
         report = await unless_held_up(taking, store.view, store.transport)
         report.warnings += warnings
         if run and config.verify:
-            checked = await check_in_shares(runner, target, await asyncio.to_thread(read_manifest, target, name))
+            checked = await check_in_subtasks(runner, target, await asyncio.to_thread(read_manifest, target, name))
             if not checked.ok:
                 raise Corrupt(f"backup {name} fails its check, so nothing is pruned: {checked.errors[0]}")
         if not loss:  # else the next backup warns again

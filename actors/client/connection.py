@@ -21,7 +21,7 @@ from ...cluster.api.connection.local_connection import LocalClient
 from ...cluster.base.support import formatting
 from ...cluster.base.support.per_process import PerProcess
 from ...cluster.errors import ConfigError, InvalidRequest, Unavailable
-from ...cluster.infra.scripting.shares import Connection, Runner
+from ...cluster.infra.scripting.subtasks import Connection, Runner
 from ...cluster.infra.transports.base import Transport
 from ...cluster.infra.transports.direct import DirectTransport, host_id
 from ...cluster.infra.transports.tls import client_tls
@@ -195,7 +195,7 @@ class RayStore(ClusterStore):
         )
 
     async def runner(self, note: Callable[[str], None]) -> Runner:
-        """Return what does shares in Ray tasks, unless this process can't start any."""
+        """Return what does subtasks in Ray tasks, unless this process can't start any."""
         try:
             hello = await self.router_call("hello")
         except Unavailable as error:
@@ -208,7 +208,7 @@ class RayStore(ClusterStore):
             if self.view.has_several_groups:
                 note(f"this command does the work of all groups itself, without Ray tasks: {reason}")
             return await super().runner(note)
-        from .share_tasks import TaskRunner  # it imports Ray
+        from .subtask_runner import TaskRunner  # it imports Ray
 
         connect = partial(connect_async, namespace=self.place.namespace)
         return TaskRunner(Connection(self.view, self.transport), connect, hello.get("pinned_python", ""), note)

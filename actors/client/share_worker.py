@@ -1,7 +1,7 @@
-"""The Ray task that does one share of a job (`cluster/infra/scripting/shares.py`), and what it tells the job.
+"""The Ray task that does one subtask of a job (`cluster/infra/scripting/subtasks.py`), and what it tells the job.
 
 The task is a generator, since Ray passes on what that yields at once, and makes it wait while the job is behind. The
-share itself runs on an event loop in another thread, which keeps its connections alive meanwhile.
+subtask itself runs on an event loop in another thread, which keeps its connections alive meanwhile.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from ...cluster.base.support.error_reasons import root_cause
 from ...cluster.base.support.headway import watch_headway, without_headway_s
 from ...cluster.base.support.interruption import interruptible
 from ...cluster.errors import TimeTierError
-from ...cluster.infra.scripting.shares import Connection, Site
+from ...cluster.infra.scripting.subtasks import Connection, TaskContext
 from ...cluster.infra.transports.reserved_places import use_reserved_places
 from ...cluster.version import __version__
 from ..runtime.process_facts import ray_threads_cpu_s
@@ -41,7 +41,7 @@ Connect = Callable[[], Awaitable[ClusterStore]]
 
 
 class Order(NamedTuple):
-    """What a task is to do. `pickled`: the `work` and the `needs` of its share. `release`: that of the job."""
+    """What a task is to do. `pickled`: the `work` and the `needs` of its subtask. `release`: that of the job."""
 
     connect: Connect
     cluster_id: str
@@ -54,7 +54,7 @@ class Order(NamedTuple):
 
 
 class TaskMessage(NamedTuple):
-    """`cpu_s`: the processor time that the share has taken so far. `ray_cpu_s`: at its end, that of Ray's threads."""
+    """`cpu_s`: the processor time that the subtask has taken so far. `ray_cpu_s`: at its end, that of Ray's threads."""
 
     kind: str
     value: Any = None
@@ -63,7 +63,7 @@ class TaskMessage(NamedTuple):
 
 
 def do_share(order: Order) -> Iterator[TaskMessage]:
-    """Do a share. Something is yielded each `report_every_s`. `ray.cancel` ends it as Ctrl-C ends a command."""
+    """Do a subtask. Something is yielded each `report_every_s`. `ray.cancel` ends it as Ctrl-C ends a command."""
     with contextlib.suppress(OSError):  # it is even higher
         os.setpriority(os.PRIO_PROCESS, 0, _NICENESS)
     use_reserved_places()
@@ -83,7 +83,7 @@ def do_share(order: Order) -> Iterator[TaskMessage]:
 
 
 class _Warnings(logging.Handler):
-    """Passes on what the command would have shown, had it done the share: each line once."""
+    """Passes on what the command would have shown, had it done the subtask: each line once."""
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         super().__init__(logging.WARNING)
@@ -164,7 +164,7 @@ class _Worker(threading.Thread):
                     raise TimeTierError("another cluster runs in that namespace by now")
                 has_begun = True
                 self._tell(BEGAN)
-                site = Site(
+                context = TaskContext(
                     Connection(store.view, store.transport),
                     self._note_progress,
                     self._output,
@@ -173,7 +173,7 @@ class _Worker(threading.Thread):
                     is_task=True,
                     delay_s=order.delay_s + time.monotonic() - began_s,
                 )
-                result = await work(site)
+                result = await work(context)
         except Exception as error:
             if has_begun:
                 self._tell(FAILED, error)
@@ -185,7 +185,7 @@ class _Worker(threading.Thread):
 
 
 def _prepared(order: Order) -> Any:
-    """Return the work of a share, if this machine can do it."""
+    """Return the work of a subtask, if this machine can do it."""
     if order.release != __version__:  # the pickle names code, which may mean something else here
         raise TimeTierError(f"they run timetier {__version__}, and the job runs {order.release}")
     work, needs = pickle.loads(order.pickled)

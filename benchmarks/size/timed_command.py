@@ -58,13 +58,13 @@ async def _start_workers(namespace: str, divisor: int) -> None:
     """Have Ray start the processes of tasks, which a real job does once in hours."""
     async with await connect_async(namespace=namespace) as store:
         if hasattr(store, "runner") and store.view.has_several_groups:
-            from timetier.cluster.infra.scripting.shares import Share
+            from timetier.cluster.infra.scripting.subtasks import Subtask
             from timetier.cluster.operations.backup.take.cold_copies import find_files
             from timetier.cluster.operations.sink.settings import SinkSettings
 
             needs: list[Any] = [*_import_all(), partial(divide_messages, divisor)]
             needs.append(partial(time.sleep, 3.0))  # so that each gets a worker of its own
-            idle = Share("start", partial(find_files, [], SinkSettings()), needs=needs)
+            idle = Subtask("start", partial(find_files, [], SinkSettings()), needs=needs)
             await (await store.runner(sys.exit)).results([idle] * _WORKERS)  # a note: no task has done it
 
 
@@ -75,7 +75,11 @@ def main(folder: str, namespace: str, divisor: str, *words: str) -> None:
     began_s = time.monotonic()
     enter(Path(folder), None)
     asyncio.run(_start_workers(namespace, int(divisor)))
-    start_s, tasks, log = time.monotonic() - began_s, _Tasks(), logging.getLogger("timetier.actors.client.share_tasks")
+    start_s, tasks, log = (
+        time.monotonic() - began_s,
+        _Tasks(),
+        logging.getLogger("timetier.actors.client.subtask_runner"),
+    )
     log.setLevel(logging.INFO)
     log.addHandler(tasks)
     log.propagate = False

@@ -77,10 +77,10 @@ def export(
     from ...cluster.api.client.table import access_to
     from ...cluster.api.connection.cluster_store import ClusterStore
     from ...cluster.infra.scripting.drive import drive
-    from ...cluster.infra.scripting.shares import Connection, Runner, TaskLost
+    from ...cluster.infra.scripting.subtasks import Connection, Runner, TaskLost
     from ..export import FORMATS, ExportFile, Tally
     from ..export_increments import next_written_since, read_group_clocks, why_early, written_span
-    from ..export_shares import ExportOrder, exported_pieces
+    from ..export_subtasks import ExportOrder, exported_pieces
 
     file = None if uri == "-" else ExportFile(uri, overwrite=overwrite)  # before the working directory changes
     by_name = _ENDINGS.get(file.ending) if file else None

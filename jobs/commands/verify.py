@@ -188,14 +188,14 @@ async def _compare(
 
     Raises InvalidRequest when the cluster has no such table or nothing to compare.
     """
-    from ...cluster.operations.admin.verify import verify_in_shares
+    from ...cluster.operations.admin.verify import verify_in_subtasks
 
     encoded = None
     if table is not None:
         store.table(table)
         encoded = table.encode()
     runner = await store.runner(warn)
-    report = await verify_in_shares(
+    report = await verify_in_subtasks(
         runner,
         store.view,
         settings=settings,

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import yaml
 from ray.dashboard.modules.job.cli import submit
-from timetier.actors.client.share_tasks import TASK_BYTES, tasks_on
+from timetier.actors.client.subtask_runner import TASK_BYTES, tasks_on
 from timetier.cluster.model.config.budget import budget_mb
 from timetier.cluster.model.config.changes import check_plain_text
 from timetier.cluster.model.config.model import Config, load_config

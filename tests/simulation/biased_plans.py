@@ -398,7 +398,7 @@ def shares(seed: int) -> Plan:
     plan, random = planners[seed % len(planners)](seed), stream(seed, "shares")
     first, *_ = plan.shape.owners
     other = _owner_in(1 - int(load_map(BUCKETS).owners(2)[_bucket_of(first)]), random)
-    shape = replace(plan.shape, in_shares=True, cold_groups=2, owners=(*plan.shape.owners, other))
+    shape = replace(plan.shape, in_subtasks=True, cold_groups=2, owners=(*plan.shape.owners, other))
     shape = replace(shape, groups=shape.groups if shape.grows else random.choice([1, 2]))
     operations = []
     for one in plan.operations:
@@ -413,7 +413,7 @@ def shares_without_a_group(seed: int) -> Plan:
     random = stream(seed, "shares without a group")
     groups, cold_groups, is_cold = [(2, 2, False), (2, 1, False), (2, 2, True), (1, 2, True)][seed % 4]
     owners = tuple(_owner_in(group, random) for group in (0, 1, 0, 1))
-    shape = replace(_plain(seed, random), in_shares=True, groups=groups, cold_groups=cold_groups, owners=owners)
+    shape = replace(_plain(seed, random), in_subtasks=True, groups=groups, cold_groups=cold_groups, owners=owners)
     shape = replace(shape, clients=2, cold_after_us=100_000, window_us=8_000_000, duration_s=2.0, timeout_s=0.5)
     number = random.randrange(2) if is_cold else 1 - int(load_map(BUCKETS).owners(2)[bucket_of(run_timeline(BUCKETS))])
     replicas = [f"{'cold' if is_cold else 'storage'}-{number}-{replica}" for replica in range(3)]

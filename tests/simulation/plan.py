@@ -110,7 +110,7 @@ class Shape:
     group_down: str = ""  # such as "storage group 1": it stays down; feeds are partial. See `checks/independence.py`
     down_at_seal: int = 0  # it goes down when this bucket is sealed, of those that move to two more groups
     sealed_together: int = 1  # buckets of each batch of that move
-    in_shares: bool = False  # runs of the sink have tasks; see `workloads/tasks.py`
+    in_subtasks: bool = False  # runs of the sink have tasks; see `workloads/tasks.py`
     cold_groups: int = 1  # unless `cold_grows`
     stays_down: str = ""  # a storage group, or a cold node, without which runs of the sink have to do their work
     stripe_bytes: int = 0  # blocks get stripes of this size, whatever they cost; 0: as usual, so they are too small

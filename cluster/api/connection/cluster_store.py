@@ -15,7 +15,7 @@ from ...base.status.router import RouterStatus
 from ...base.status.sink_runs import SinkRun, SinkStatus
 from ...base.support import formatting
 from ...errors import ConfigError, TimeTierError
-from ...infra.scripting.shares import Connection, Runner
+from ...infra.scripting.subtasks import Connection, Runner
 from ...infra.scripting.view import settings_of
 from ...infra.transports.base import Transport
 from ...infra.transports.direct import DirectTransport
@@ -130,7 +130,7 @@ class ClusterStore(AsyncStore):
             return {THE_ROUTER: error.message}
 
     async def runner(self, note: Callable[[str], None]) -> Runner:
-        """Return what does the shares of a job. `note`: gets lines for the operator."""
+        """Return what does the subtasks of a job. `note`: gets lines for the operator."""
         return Runner(Connection(self.view, self.transport))
 
     async def refresh_topology(self) -> None:

@@ -1,6 +1,7 @@
 """Compares all replicas of every group by digest, while reads and writes continue, and repairs differences.
 
-*Pure* (a script, see `effects.py`), but for `verify_in_shares`, which compares the buckets of all groups side by side.
+*Pure* (a script, see `effects.py`), but for `verify_in_subtasks`, which compares the buckets of all groups side by
+side.
 
 The replicas of a group are asked for pages of digests from the same place on.
 Timelines for which all of them report the same version and digest are done. The others are requested again by name:
@@ -33,7 +34,7 @@ from ...infra.scripting.digest_reports import DIFFERS, EQUAL, Comparison, Digest
 from ...infra.scripting.drive import drive
 from ...infra.scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ...infra.scripting.replicas import Patience, Query, outcome_of
-from ...infra.scripting.shares import ProgressSum, Runner, Share, Site
+from ...infra.scripting.subtasks import ProgressSum, Runner, Subtask, TaskContext
 from ...infra.scripting.view import View
 from ...model.keys import bucket_of, bucket_prefix, main_table, split_timeline
 from ...model.messages import (
@@ -125,14 +126,14 @@ class VerifyReport:
         wrong = self.differing or self.behind or self.undecided or self.not_compared
         return not wrong and self.buckets_done == self.buckets
 
-    def add(self, share: VerifyReport, named: int) -> None:
-        """Add what a share has found. `named`: see `VerifySettings`."""
+    def add(self, subtask: VerifyReport, named: int) -> None:
+        """Add what a subtask has found. `named`: see `VerifySettings`."""
         for name in ("buckets", "buckets_done", "timelines", "equal", "differing", "behind", "undecided", "mended"):
-            setattr(self, name, getattr(self, name) + getattr(share, name))
-        self.groups = max(self.groups, share.groups)
-        self.differences = (self.differences + share.differences)[:named]
-        self.not_compared += [one for one in share.not_compared if one not in self.not_compared]
-        self.stale_caches |= share.stale_caches
+            setattr(self, name, getattr(self, name) + getattr(subtask, name))
+        self.groups = max(self.groups, subtask.groups)
+        self.differences = (self.differences + subtask.differences)[:named]
+        self.not_compared += [one for one in subtask.not_compared if one not in self.not_compared]
+        self.stale_caches |= subtask.stale_caches
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +146,7 @@ class VerifyProgress:
     found: int  # timelines that are not equal
 
 
-async def verify_in_shares(
+async def verify_in_subtasks(
     runner: Runner,
     view: View,
     *,
@@ -163,32 +164,32 @@ async def verify_in_shares(
     _require_comparable(routing, settings)
     buckets, report = routing.topology.buckets, VerifyReport()
     progress_sum = ProgressSum(lambda done, timelines, found: progress(VerifyProgress(done, buckets, timelines, found)))
-    shares = [
-        Share(
+    subtasks = [
+        Subtask(
             f"{'repair' if with_repair else 'verify'} of storage group {group}",
-            partial(_verify_share, its.tolist(), settings, table, with_repair),
+            partial(_verify_subtask, its.tolist(), settings, table, with_repair),
             routing.storage_nodes(group),
-            on_progress=progress_sum.of_share(),
+            on_progress=progress_sum.of_subtask(),
         )
         for group in range(routing.topology.storage_groups)
         if len(its := routing.buckets_of_storage_group(group))
     ]
-    for share in await runner.results(shares):
-        report.add(share, settings.named)
+    for subtask in await runner.results(subtasks):
+        report.add(subtask, settings.named)
     report.seconds = view.now() - began_s
     return report
 
 
-async def _verify_share(
-    buckets: Sequence[int], settings: VerifySettings, table: bytes | None, with_repair: bool, site: Site
+async def _verify_subtask(
+    buckets: Sequence[int], settings: VerifySettings, table: bytes | None, with_repair: bool, context: TaskContext
 ) -> VerifyReport:
     def progress(now: VerifyProgress) -> None:
-        site.progress((now.buckets_done, now.timelines, now.found))
+        context.progress((now.buckets_done, now.timelines, now.found))
 
-    comparison = _Comparison(site.view.routing, settings, table, with_repair, progress, buckets)
+    comparison = _Comparison(context.view.routing, settings, table, with_repair, progress, buckets)
     if settings.limits_all_groups:
-        comparison.rate_fraction = site.rate_fraction
-    return await drive(comparison.run(), site.transport)
+        comparison.rate_fraction = context.rate_fraction
+    return await drive(comparison.run(), context.transport)
 
 
 def _require_comparable(routing: Routing, settings: VerifySettings) -> None:

@@ -15,8 +15,8 @@ Start with `format.py`, then `take.py` or `restore.py`.
 | `cut_dump.py`, `dump.py` | read the timelines of one group from it, in pages (script) |
 | `open_jumps.py` | gives an open entry the version that it jumps to (pure) |
 | `cold_files.py` | copies cold files out of a cluster, and into one, verified on the way |
-| `take.py`, `copying.py`, `order.py` | takes a backup, in shares |
-| `bucket_reader.py`, `cold_copies.py` | these shares: buckets into parts, and cold files |
+| `take.py`, `copying.py`, `order.py` | takes a backup, in subtasks |
+| `bucket_reader.py`, `cold_copies.py` | these subtasks: buckets into parts, and cold files |
 | `part_index.py` | finds the parts that have some buckets |
 | `group_dump.py`, `group_restore.py` | consumer groups, into a backup and out of it |
 | `reuse.py` | takes unchanged timelines from the backup before |
@@ -39,7 +39,7 @@ Start with `format.py`, then `take.py` or `restore.py`.
 | `check.py` | checks a backup without restoring it |
 | `link_rewriter.py` | rewrites links for a restored cluster, whose blocks may be in other files |
 | `restore.py`, `restore_calls.py` | restores a backup to an empty cluster |
-| `restore_shares.py` | its shares: cold files, and the states of each group |
+| `restore_subtasks.py` | its subtasks: cold files, and the states of each group |
 | `state_sender.py` | sends a restore's states to the replicas |
 | `table_items.py` | the items of some tables as they were visible at a backup |
 | `table_restore.py` | restores one table or timeline into a running cluster |

@@ -1,7 +1,7 @@
 """The sink: moves old rows from the storage tier to the cold tier, and collects garbage there.
 
 Start with `script.py`, which lists the steps of a run, then `plan.py`, which says why evicting rows is safe.
-`in_shares.py` takes these steps for all cold groups at once.
+`in_subtasks.py` takes these steps for all cold groups at once.
 
 - Moving rows: `turns.py`, `bucket_scan.py`, `plan.py`, `merge.py`, `file_writer.py` with `file_batch.py`.
 - Merging old windows: `window_merger.py` with `merge_policy.py`.

@@ -148,12 +148,12 @@ def _scan_once(
 
 
 def _is_foreign(run: SinkRun, bucket: int) -> bool:
-    """Return whether a replica has gone on to a bucket of another share."""
+    """Return whether a replica has gone on to a bucket of another subtask."""
     return run.own is not None and bucket >= 0 and bucket not in run.own
 
 
 def next_own_bucket(run: SinkRun, group: int, bucket: int) -> int:
-    """Return where a share's scan of a storage group resumes, from `bucket` on; -1 at the end."""
+    """Return where a subtask's scan of a storage group resumes, from `bucket` on; -1 at the end."""
     routing = run.view.routing
     if run.own is None or bucket < 0:
         return bucket

@@ -18,8 +18,8 @@ a listing that begins `orphan_grace` after the last such PUT of the time before 
 later still is removed by the next round.
 
 **A group that is down holds up only its own buckets and files.** A round leaves these out and erases the rest, but does
-not count. It begins anew when one of those groups is back. With a share for each cold group (`in_shares.py`), each has
-rounds of its own.
+not count. It begins anew when one of those groups is back. With a subtask for each cold group (`in_subtasks.py`), each
+has rounds of its own.
 
 A round is due half of `erase_within` after the previous one began, so a file is rewritten at most twice in that
 time, however often something is deleted. Each run rewrites `rewrite_bytes`, and more if the first two steps would
@@ -215,7 +215,7 @@ class ColdErasure:
         return bool(self._away) and any(group in self._away for group in needed)
 
     def _may_defer(self, done: float) -> bool:
-        """Return whether later runs can do the remainder, given the share of the first two steps that is done."""
+        """Return whether later runs can do the remainder, given the subtask of the first two steps that is done."""
         elapsed = (self._run.time_us() - self._round.due_us) / (self._within_us * _WORK_SHARE)
         is_enough = self._spent >= max(1, self._run.settings.rewrite_bytes) and done >= elapsed
         if is_enough:

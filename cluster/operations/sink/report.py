@@ -53,7 +53,7 @@ class SinkReport:
     # No cold file has a value that was deleted, replaced or had expired before this time. Seconds since 1970; 0 if the
     # time is unknown.
     erased_before: float = 0.0
-    erased_by_cold_group: dict[str, float] = field(default_factory=dict)  # the same, if each had a share of its own
+    erased_by_cold_group: dict[str, float] = field(default_factory=dict)  # the same, if each had a subtask of its own
     erasure_overdue_s: float = 0.0  # by how much the age of `erased_before` exceeds `erase_within`
     erasure_waits_for: list[str] = field(default_factory=list)  # why the round of erasure has not ended
     purged: bool = False  # a purge has erased all such values, on storage nodes too
@@ -78,19 +78,19 @@ class SinkReport:
         elif len(self.errors) == MAX_ERRORS:
             self.errors.append("further errors omitted")
 
-    def add_share(self, share: SinkReport) -> None:
-        """Add the figures and errors of a share, but nothing about erasure."""
+    def add_subtask(self, subtask: SinkReport) -> None:
+        """Add the figures and errors of a subtask, but nothing about erasure."""
         for name in _SUMMED:
-            setattr(self, name, getattr(self, name) + getattr(share, name))
+            setattr(self, name, getattr(self, name) + getattr(subtask, name))
         for name in ("block_sizes", "file_sizes", "step_seconds"):
             sums = getattr(self, name)
-            sums.update({key: sums.get(key, 0) + value for key, value in getattr(share, name).items()})
-        for table, before in share.expired_before.items():
+            sums.update({key: sums.get(key, 0) + value for key, value in getattr(subtask, name).items()})
+        for table, before in subtask.expired_before.items():
             self.expired_before[table] = min(before, self.expired_before.get(table, before))
-        self.fenced = self.fenced or share.fenced
+        self.fenced = self.fenced or subtask.fenced
         if not self.errors:
-            self.waits_for_store = share.waits_for_store
-        for error in share.errors:
+            self.waits_for_store = subtask.waits_for_store
+        for error in subtask.errors:
             if error not in self.errors:
                 self.add_error(error)
 

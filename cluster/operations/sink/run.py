@@ -71,7 +71,7 @@ class ObjectStores:
 
 @dataclass(slots=True)
 class SinkRun:
-    """One run, or one share of it.
+    """One run, or one subtask of it.
 
     `now_us`: its start in microseconds since 1970; `began_s`: its start on the view's clock. `unclean`: the outcome of
     some write is unknown. `unlinked`: buckets whose rows of the current table were read but may not be named by any
@@ -80,8 +80,8 @@ class SinkRun:
     `uncollected` says why they may; None if there are no large values. `unconfirmed_us`: nothing is deleted by a later
     time, since some storage node has seen the clocks jump from there.
 
-    `cold_group`: that of a share, and `own` its buckets; None for all. `absent`: the storage groups that were down when
-    the run began, each with the reason. `awaited`: those of them for whose sake something is `uncollected`.
+    `cold_group`: that of a subtask, and `own` its buckets; None for all. `absent`: the storage groups that were down
+    when the run began, each with the reason. `awaited`: those of them for whose sake something is `uncollected`.
     `has_no_chunks`: it has seen that no chunk was ever noted. `unfit`: its cold groups that could take no file when it
     began, each with the reason. `silent`: those of them of which no node answered. `has_backups`: whether the
     cluster may have any; None until that matters.
@@ -154,7 +154,7 @@ class SinkRun:
         return not self.present_of([bucket_of(timeline)])
 
     def require_own(self, cold_groups: Iterable[int]) -> None:
-        """Raise Fenced if a share is about to touch the files of another: their sections would not know of it."""
+        """Raise Fenced if a subtask is about to touch the files of another: their sections would not know of it."""
         if self.cold_group is not None and any(group != self.cold_group for group in cold_groups):
             raise Fenced("blocks have begun to move between cold groups")
 

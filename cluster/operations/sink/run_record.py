@@ -24,9 +24,9 @@ The record also lists what the next run has to check, so that it need not compar
 - `merges`: the buckets that are yet to be searched for windows to merge (`window_merger.py`).
 - `without_chunks`: a run has found that no chunk was ever noted (`chunks/migration.py`).
 
-**Sections.** A run with a share for each cold group (`in_shares.py`) *splits* the record: all of the above but what
+**Sections.** A run with a subtask for each cold group (`in_subtasks.py`) *splits* the record: all of the above but what
 concerns chunks moves to one further item of the timeline for each group, its *section*. The first item keeps the run's
-epoch, and lists the `sections`. Each attempt at a share takes its section as a run takes the record, and goes on only
+epoch, and lists the `sections`. Each attempt at a subtask takes its section as a run takes the record, and goes on only
 while both are its own. Any other run first *joins* the sections again. Epochs of sections are versions of the timeline,
 so no two attempts have the same, and whoever comes later has a greater one.
 """
@@ -156,7 +156,7 @@ class RunRecord(msgspec.Struct, frozen=True):
     merges: MergeSearch | msgspec.UnsetType = msgspec.UNSET
     without_chunks: bool | msgspec.UnsetType = msgspec.UNSET
     sections: list[int] | msgspec.UnsetType = msgspec.UNSET
-    # Of a section: the epoch of the run, and the attempt at its share, that have taken it last.
+    # Of a section: the epoch of the run, and the attempt at its subtask, that have taken it last.
     taken_by: tuple[int, int] | msgspec.UnsetType = msgspec.UNSET
 
     def following(self, run: str, prefix: str, now_us: int) -> RunRecord:
@@ -359,7 +359,7 @@ class Epoch:
         yield from self.write(sections=list(groups), erasure=erasure, **moved, **unset)
 
     def _join(self, groups: Sequence[int]) -> Script[None]:
-        """The sections don't change meanwhile, since their shares are fenced."""
+        """The sections don't change meanwhile, since their subtasks are fenced."""
         keys, sections = list(map(section_key, groups)), []
         for start in range(0, len(keys), _SECTIONS_AT_ONCE):
             sections += (yield from _read_items(self._view, self._settings, keys[start : start + _SECTIONS_AT_ONCE]))[0]
@@ -418,8 +418,8 @@ class Epoch:
         return outcome
 
 
-class ShareEpoch(Epoch):
-    """The epoch of one attempt at a share, and its access to the section of its cold `group`.
+class SubtaskEpoch(Epoch):
+    """The epoch of one attempt at a subtask, and its access to the section of its cold `group`.
 
     `head`: the record as its run has taken it. `take` raises Fenced, too.
     """

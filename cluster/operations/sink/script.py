@@ -13,7 +13,7 @@
 7. Erase deleted values from cold files, if that is due or a purge was requested (`erasure.py`).
 8. Judge the files that lost blocks, and record how the run ended.
 
-A cluster with several cold groups takes steps 2 to 8 for each of them at once (`in_shares.py`). The buckets of a
+A cluster with several cold groups takes steps 2 to 8 for each of them at once (`in_subtasks.py`). The buckets of a
 storage group that is down are left to a later run.
 
 The storage nodes evict by themselves what a chosen link covers.
@@ -131,7 +131,7 @@ def new_run(
 
 
 def take_epoch(run: SinkRun, sections: Sequence[int] = ()) -> Script[bool]:
-    """Begin a run or a share, and return whether it may go on. `sections`: see `Epoch.take`. Raises Fenced."""
+    """Begin a run or a subtask, and return whether it may go on. `sections`: see `Epoch.take`. Raises Fenced."""
     try:
         yield from run.timed("epoch", run.epoch.take(sections))
     except TimeTierError as error:
@@ -145,7 +145,7 @@ def take_epoch(run: SinkRun, sections: Sequence[int] = ()) -> Script[bool]:
 
 
 def close_run(run: SinkRun, changes: dict[str, object]) -> Script[None]:
-    """Record how a run or a share has ended, with these changes of its record. Raises Fenced."""
+    """Record how a run or a subtask has ended, with these changes of its record. Raises Fenced."""
     changes = changes | ({"without_chunks": True} if run.has_no_chunks else {})
     try:
         yield from run.epoch.write(state=UNCLEAN if run.unclean else CLEAN, ended_us=run.time_us(), **changes)
@@ -154,7 +154,7 @@ def close_run(run: SinkRun, changes: dict[str, object]) -> Script[None]:
 
 
 class Sinker:
-    """Carries out the steps of one run, or of one share."""
+    """Carries out the steps of one run, or of one subtask."""
 
     def __init__(self, run: SinkRun, progress: Callable[[SinkProgress], None]) -> None:
         self.run = run

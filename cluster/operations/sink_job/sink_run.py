@@ -32,7 +32,7 @@ from ...model.placement.topology import Topology
 from ...model.timelines.times import timestamp_of
 from ..admin.lasting_losses import lasting_loss
 from ..admin.stored_files import check_stored_files, known_damage
-from ..sink.in_shares import SinkWork, find_absent, sink_in_shares
+from ..sink.in_subtasks import SinkWork, find_absent, sink_in_subtasks
 from ..sink.plan import CutOffs, chosen_cut_offs, wait_limit_of
 from ..sink.script import SinkProgress, SinkReport, TableSink
 from ..sink.settings import SinkSettings, settings_of
@@ -230,7 +230,7 @@ async def run_sink(
         settings = replace(settings, purges_changes_us=purges_us)
         present = [group for group in range(store.view.routing.topology.storage_groups) if group not in absent]
         failures = await drive(lower_horizons(store.view, present), store.transport)
-        report = await sink_in_shares(
+        report = await sink_in_subtasks(
             await store.runner(note),
             tasks,
             run=name_for_files(run),

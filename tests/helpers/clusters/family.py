@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, cast
 
 from support import virtual_time
 from timetier.cluster.errors import Rejected
-from timetier.cluster.infra.scripting.shares import Connection, Runner
+from timetier.cluster.infra.scripting.subtasks import Connection, Runner
 from timetier.cluster.model.config.model import BackupConfig, Config
 from timetier.cluster.model.placement.topology import BEGINNING, Restoring
 from timetier.cluster.model.timelines.version_bases import with_base

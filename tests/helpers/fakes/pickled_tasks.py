@@ -1,4 +1,4 @@
-"""Does shares as tasks would, but in this process: pickled, each with a client of its own, and open to accidents."""
+"""Does subtasks as tasks would, but in this process: pickled, each with a client of its own, and open to accidents."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from clusters.many_groups import ManyGroups
-from timetier.cluster.infra.scripting.shares import Connection, Runner, Share, Site
+from timetier.cluster.infra.scripting.subtasks import Connection, Runner, Subtask, TaskContext
 from timetier.cluster.model.messages import Message
 
 from fakes.memory_network import MemoryTransport
@@ -33,7 +33,7 @@ class PausingTransport(MemoryTransport):
 class PickledTasks(Runner):
     """The first task with the name `victim` pauses at a message, counts as lost, and is repeated.
 
-    `zombie`: that task. `wake` lets it go on. `names`: of all shares that tasks have done.
+    `zombie`: that task. `wake` lets it go on. `names`: of all subtasks that tasks have done.
     """
 
     def __init__(
@@ -53,14 +53,14 @@ class PickledTasks(Runner):
         self.paused.goes_on.set()
         return (await asyncio.gather(self.zombie, return_exceptions=True))[0]
 
-    async def _place(self, shares: Sequence[Share[Any]]) -> list[Callable[[], Awaitable[Any]]]:
-        return [partial(self._do, share, 1 / len(shares)) for share in shares]
+    async def _place(self, subtasks: Sequence[Subtask[Any]]) -> list[Callable[[], Awaitable[Any]]]:
+        return [partial(self._do, subtask, 1 / len(subtasks)) for subtask in subtasks]
 
-    async def _do(self, share: Share[Any], fraction: float) -> Any:
-        self.names.append(share.name)
-        if share.name != self._victim or self.zombie is not None:
-            return await self._task(share, 0, fraction, self._cluster.client)
-        task = asyncio.create_task(self._task(share, 0, fraction, self.paused))
+    async def _do(self, subtask: Subtask[Any], fraction: float) -> Any:
+        self.names.append(subtask.name)
+        if subtask.name != self._victim or self.zombie is not None:
+            return await self._task(subtask, 0, fraction, self._cluster.client)
+        task = asyncio.create_task(self._task(subtask, 0, fraction, self.paused))
         pause = asyncio.create_task(self.paused.has_paused.wait())
         await asyncio.wait([task, pause], return_when=asyncio.FIRST_COMPLETED)
         pause.cancel()
@@ -69,12 +69,14 @@ class PickledTasks(Runner):
         self.zombie = task
         if not self.repeats:
             await asyncio.Event().wait()
-        return await self._task(share, 1, fraction, self._cluster.client)
+        return await self._task(subtask, 1, fraction, self._cluster.client)
 
-    async def _task(self, share: Share[Any], attempt: int, fraction: float, transport: MemoryTransport) -> Any:
-        work, needs = pickle.loads(pickle.dumps((share.work, share.needs)))
+    async def _task(self, subtask: Subtask[Any], attempt: int, fraction: float, transport: MemoryTransport) -> Any:
+        work, needs = pickle.loads(pickle.dumps((subtask.work, subtask.needs)))
         for need in needs:
             need()
         connection = Connection(self._cluster.connect().view, transport)
-        site = Site(connection, share.on_progress, share.on_output, lambda: fraction, attempt, is_task=True)
-        return pickle.loads(pickle.dumps(await work(site)))
+        context = TaskContext(
+            connection, subtask.on_progress, subtask.on_output, lambda: fraction, attempt, is_task=True
+        )
+        return pickle.loads(pickle.dumps(await work(context)))

@@ -8,10 +8,10 @@ from contextlib import closing
 from contextvars import Context
 from typing import Any
 
-from timetier.cluster.infra.scripting.shares import Runner
+from timetier.cluster.infra.scripting.subtasks import Runner
 from timetier.cluster.operations.backup.archive.format import Manifest
 from timetier.cluster.operations.backup.archive.target import Target
-from timetier.cluster.operations.backup.upkeep.check import CheckReport, check_in_shares
+from timetier.cluster.operations.backup.upkeep.check import CheckReport, check_in_subtasks
 
 
 class _WithoutThreads(asyncio.SelectorEventLoop):
@@ -25,7 +25,7 @@ class _WithoutThreads(asyncio.SelectorEventLoop):
 
 
 def check_backup(target: Target, manifest: Manifest, **options: Any) -> CheckReport:
-    """Return the result of `check_in_shares`."""
+    """Return the result of `check_in_subtasks`."""
     outer = asyncio._get_running_loop()
     task = outer and asyncio.current_task(outer)
     if outer and task:
@@ -33,7 +33,7 @@ def check_backup(target: Target, manifest: Manifest, **options: Any) -> CheckRep
     asyncio._set_running_loop(None)
     try:
         with closing(_WithoutThreads()) as loop:
-            return Context().run(loop.run_until_complete, check_in_shares(Runner(), target, manifest, **options))
+            return Context().run(loop.run_until_complete, check_in_subtasks(Runner(), target, manifest, **options))
     finally:
         asyncio._set_running_loop(outer)
         if outer and task:

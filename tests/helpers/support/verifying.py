@@ -23,7 +23,7 @@ def verify_replicas(
     with_repair: bool = False,
     progress: Callable[[VerifyProgress], None] = lambda _: None,
 ) -> Script[VerifyReport]:
-    """Do what `verify_in_shares` does, for one group after the other."""
+    """Do what `verify_in_subtasks` does, for one group after the other."""
     settings = settings or VerifySettings()
     _require_comparable(routing, settings)
     return (

@@ -229,29 +229,29 @@ BUGS = [
         ],
         schedule="test_a_round_reads_no_file_for_deletions_that_it_has_erased_but_erases_later_ones",
     ),
-    # ---- shares
+    # ---- subtasks
     Bug(
         "task of a fenced run goes on",
         "a share stops when a later run has taken the record",
-        [Edit("ShareEpoch._read", "head.prefix != self._head.prefix", "False")],
+        [Edit("SubtaskEpoch._read", "head.prefix != self._head.prefix", "False")],
         schedule="test_a_task_that_outlives_its_run_is_fenced",
     ),
     Bug(
         "task of an ended run goes on",
         "a share stops when its run has ended",
-        [Edit("ShareEpoch._read", "head.state != RUNNING", "False")],
+        [Edit("SubtaskEpoch._read", "head.state != RUNNING", "False")],
         schedule="test_a_task_that_outlives_its_run_is_fenced",
     ),
     Bug(
         "late task fences its successor",
         "an attempt at a share does not take the section from a later one",
-        [Edit("ShareEpoch._successor", "last.taken_by >= self._attempt", "False")],
+        [Edit("SubtaskEpoch._successor", "last.taken_by >= self._attempt", "False")],
         plans="shares",
     ),
     Bug(
         "repeated share has the epoch of its run",
         "each attempt at a share has an epoch of its own, by which cold nodes fence the one before",
-        [Edit("ShareEpoch._successor", "epoch=version + 1", "epoch=self._head.epoch")],
+        [Edit("SubtaskEpoch._successor", "epoch=version + 1", "epoch=self._head.epoch")],
         plans="shares",
     ),
     Bug(

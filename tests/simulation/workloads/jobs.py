@@ -36,7 +36,7 @@ from timetier.cluster.operations.scaling.mover import Mover, MoveSettings, finis
 from timetier.cluster.operations.scaling.placement_log import change, read_rebalancing
 from timetier.cluster.operations.sink import script as sink_script
 from timetier.cluster.operations.sink.block_moves import move_blocks
-from timetier.cluster.operations.sink.in_shares import SinkWork, find_absent, sink_in_shares
+from timetier.cluster.operations.sink.in_subtasks import SinkWork, find_absent, sink_in_subtasks
 from timetier.cluster.operations.sink.ownership import check_prefix, claim_prefix, follow_folders
 from timetier.cluster.operations.sink.plan import CutOffs, chosen_cut_offs
 from timetier.cluster.operations.sink.settings import SinkSettings
@@ -130,11 +130,11 @@ class Jobs:
             SinkWork(False, within_s, purge, cadence),
             dict[str, Any]({"run": name, "now_us": now_us, "settings": settings}),
         )
-        if world.plan.shape.in_shares:
+        if world.plan.shape.in_subtasks:
             has_faults = name.removeprefix("sink-").isdigit() and not world.plan.shape.stays_down  # else it is at rest
             tasks = SimulatedTasks(self, store, name, random, has_faults=has_faults, stall_s=stall_s)
             absent = await drive(find_absent(store.view, settings), store.transport)
-            report = await sink_in_shares(tasks, [task], work=work, absent=absent, **common)
+            report = await sink_in_subtasks(tasks, [task], work=work, absent=absent, **common)
         else:
             script = sink_script.sink(store.view, [task], **work._asdict(), **common)
             report = await drive(with_stalls(script, stall_s) if stall_s else script, store.transport)

@@ -1,4 +1,4 @@
-"""The shares of a job as processes of their own, like Ray tasks: they start late, die, and outlive their job."""
+"""The subtasks of a job as processes of their own, like Ray tasks: they start late, die, and outlive their job."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from timetier.cluster.infra.scripting.shares import Connection, Runner, Share, Site
+from timetier.cluster.infra.scripting.subtasks import Connection, Runner, Subtask, TaskContext
 from timetier.cluster.infra.transports.base import Then
 from timetier.cluster.model.keys import is_system
 from timetier.cluster.model.messages import Message, Write
@@ -21,8 +21,8 @@ LOST_SHARE = 0.15  # of the attempts: the job repeats them, whether they are dea
 _POLL_S = 0.01
 
 
-def task_name(share: int, attempt: int, job: str) -> str:
-    return f"task-{share}-{attempt}-of-{job}"
+def task_name(subtask: int, attempt: int, job: str) -> str:
+    return f"task-{subtask}-{attempt}-of-{job}"
 
 
 class SimulatedTasks(Runner):
@@ -36,17 +36,17 @@ class SimulatedTasks(Runner):
         self._has_faults = has_faults
         self._stall_s = stall_s
 
-    async def _place(self, shares: Sequence[Share[Any]]) -> list[Callable[[], Awaitable[Any]]]:
-        return [partial(self._do, share, number) for number, share in enumerate(shares)]
+    async def _place(self, subtasks: Sequence[Subtask[Any]]) -> list[Callable[[], Awaitable[Any]]]:
+        return [partial(self._do, subtask, number) for number, subtask in enumerate(subtasks)]
 
-    async def _do(self, share: Share[Any], number: int) -> Any:
+    async def _do(self, subtask: Subtask[Any], number: int) -> Any:
         random, loop, attempt = self._random, asyncio.get_running_loop(), 0
         while True:
             results: list[Any] = []
             is_lost = self._has_faults and random.random() < LOST_SHARE
             late_s = random.choice([0.0, 0.0, 0.02, 0.3]) * self._has_faults
             lost_after_s = random.uniform(0.0, 0.15)
-            work = partial(self._task, pickle.dumps(share.work), attempt, late_s, results)
+            work = partial(self._task, pickle.dumps(subtask.work), attempt, late_s, results)
             self._jobs.start(task_name(number, attempt, self._name), work, lost_after_s * is_lost * random.randrange(2))
             ends_s = loop.time() + lost_after_s
             while not results and not (is_lost and loop.time() > ends_s):  # noqa: ASYNC110 (it is another process)
@@ -59,7 +59,7 @@ class SimulatedTasks(Runner):
         await asyncio.sleep(late_s)
         connection = Connection(store.view, stalling(store.transport, self._stall_s))
         results.append(
-            await pickle.loads(work)(Site(connection, attempt=attempt, is_task=True, delay_s=self._delay_s()))
+            await pickle.loads(work)(TaskContext(connection, attempt=attempt, is_task=True, delay_s=self._delay_s()))
         )
 
 

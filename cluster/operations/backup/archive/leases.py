@@ -8,7 +8,7 @@ and one with UNTIL 0 at its end. Nothing is replaced or removed, so a backup nee
 and restores lie in the folder of their backup, and go with it. A holder trusts its lease for half of its time only: the
 other half is for clocks that differ, and for a request in flight.
 
-The shares of a backup work under its lease, and stop when they find it ended (`JobLease`).
+The subtasks of a backup work under its lease, and stop when they find it ended (`JobLease`).
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def leases_in(files: Iterable[str]) -> list[SeenLease]:
 
 @dataclass(slots=True)
 class JobLease:
-    """The lease of a backup, as one of its shares sees it. `file`: one of its files, valid until `until_s`."""
+    """The lease of a backup, as one of its subtasks sees it. `file`: one of its files, valid until `until_s`."""
 
     target: Target
     file: str

@@ -1,4 +1,4 @@
-"""Finds the parts of a backup that have some buckets, so that a share need not read the others."""
+"""Finds the parts of a backup that have some buckets, so that a subtask need not read the others."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from ....errors import Corrupt, Unavailable
-from ....infra.scripting.shares import Runner, Share, Site, divided
+from ....infra.scripting.subtasks import Runner, Subtask, TaskContext, divided
 from ....model.placement.bucket_set import Mask
 from .format import BackupPart, buckets_in
 from .target import Target
@@ -19,17 +19,17 @@ _Buckets = npt.NDArray[np.uint32] | Corrupt | Unavailable  # of a part; or the e
 
 
 async def index_parts(
-    runner: Runner, target: Target, parts: Sequence[BackupPart], shares: int, needs: Sequence[Callable[[], None]]
+    runner: Runner, target: Target, parts: Sequence[BackupPart], subtasks: int, needs: Sequence[Callable[[], None]]
 ) -> PartIndex:
-    """Read the files of timelines, in so many shares. `needs`: see `Share`."""
+    """Read the files of timelines, in so many subtasks. `needs`: see `Subtask`."""
     planned = [
-        Share(f"index of a backup {number}", partial(_index, target, its), needs=needs)
-        for number, its in enumerate(divided(parts, shares), 1)
+        Subtask(f"index of a backup {number}", partial(_index, target, its), needs=needs)
+        for number, its in enumerate(divided(parts, subtasks), 1)
     ]
     return PartIndex(parts, [one for found in await runner.results(planned) for one in found])
 
 
-async def _index(target: Target, parts: Sequence[BackupPart], _: Site) -> list[_Buckets]:
+async def _index(target: Target, parts: Sequence[BackupPart], _: TaskContext) -> list[_Buckets]:
     def index(part: BackupPart) -> _Buckets:
         try:
             return np.array(sorted(buckets_in(target, part)), np.uint32)

@@ -148,7 +148,7 @@ class ColdSource:
             self._places = {name: (f"cold/{name}", size) for name, size in target.entries("cold")[1].items()}
 
     def narrowed(self, names: Iterable[str]) -> ColdSource:
-        """Return a source of these files only, for a share. It has no open files, and can be pickled."""
+        """Return a source of these files only, for a subtask. It has no open files, and can be pickled."""
         other = copy.copy(self)
         other.files = {name: self.files[name] for name in names}
         other._places = {name: self._places[name] for name in other.files if name in self._places}

@@ -2,7 +2,7 @@
 
 | file | subject |
 |---|---|
-| `restore_shares.py`, `restore_calls.py` | the shares: cold files, and the states of each group; their calls |
+| `restore_subtasks.py`, `restore_calls.py` | the subtasks: cold files, and the states of each group; their calls |
 | `state_sender.py`, `link_rewriter.py` | send states to the replicas, with links to the files that they now have |
 | `group_restore.py` | consumer groups |
 | `erased_since.py` | the erasures that a backup lacks, and its restore applies |

@@ -32,7 +32,7 @@ _RUN_BYTES = 40  # maximum length of a run's name
 class LinkRewriter:
     """Copies blocks into files of the cluster's own cold groups. `files`: number of files written.
 
-    `_name`: of the restore and its share, from which the names of the files follow.
+    `_name`: of the restore and its subtask, from which the names of the files follow.
     """
 
     _routing: Routing

@@ -15,7 +15,7 @@
    (`families.py`). So it never serves without either.
 7. The Router opens the cluster. Release the consumer groups (`group_restore.py`).
 
-Steps 3 and 4 are done in shares, side by side (`restore_shares.py`). A group that fails holds up no other.
+Steps 3 and 4 are done in subtasks, side by side (`restore_subtasks.py`). A group that fails holds up no other.
 
 If interrupted, the cluster stays closed; run the same command again to resume. It compares what is already there.
 The first command may only have been paused. Then whichever finishes first ends the other (`RestoreEnded`).
@@ -40,7 +40,7 @@ from ....access.requests.reads_and_writes import write
 from ....errors import Corrupt, InvalidRequest, TimeTierError, Unavailable
 from ....infra.scripting.drive import drive
 from ....infra.scripting.effects import Script
-from ....infra.scripting.shares import Connection, ProgressSum, Runner, Share, Site, divided
+from ....infra.scripting.subtasks import Connection, ProgressSum, Runner, Subtask, TaskContext, divided
 from ....infra.scripting.view import View
 from ....infra.transports.base import Transport
 from ....model.keys import is_parts_table, main_table, timeline_key
@@ -78,7 +78,7 @@ from .erased_since import ErasedSince, describe_owners
 from .group_restore import hold_groups, release_groups, remove_held_groups
 from .policies import PolicyPlan, SetPolicy
 from .restore_calls import Replicas, RestoreEnded, RestoreSettings, WhileClosed, is_under_way
-from .restore_shares import Restored, RestoreOrder, check_replicas, put_files, send_states
+from .restore_subtasks import Restored, RestoreOrder, check_replicas, put_files, send_states
 
 T = TypeVar("T")
 
@@ -127,7 +127,7 @@ async def restore_backup(
     """Restore a backup. From the first call of `progress` on, the cluster stays closed until the restore has ended.
 
     `elsewhere`: location of the cold files, for a backup that only names them. `progress`: called with (step, amount
-    done, total). `set_policy`: see `PolicyPlan`. `runner`: by default this process does all shares.
+    done, total). `set_policy`: see `PolicyPlan`. `runner`: by default this process does all subtasks.
 
     Raises InvalidRequest if this cluster can't take the backup (then nothing was changed), Corrupt with the name of a
     part that is missing or damaged, Unavailable if a node does not respond. After errors other than InvalidRequest the
@@ -179,8 +179,8 @@ class _RestoreRun:
         self.report = RestoreReport(self.manifest.name, self.restore, warnings=describe_losses(self.manifest))
         self.nodes = Replicas(self.view, self.transport, self.restore, self.settings)
         self.tokens: dict[int, list[str]] = {}  # see `ColdTier`
-        self.failures: list[Unavailable] = []  # of shares
-        self.needs: list[Callable[[], None]] = []  # see `Share`
+        self.failures: list[Unavailable] = []  # of subtasks
+        self.needs: list[Callable[[], None]] = []  # see `Subtask`
         self.has_begun = self.was_closed = False  # the cluster was found fit; all replicas have joined
         self.with_chunks: set[bytes] = set()  # timelines
         self.known_version = self.manifest.ended_us  # no version in the backup is higher, and no base of its cluster
@@ -465,18 +465,18 @@ class _RestoreRun:
         by_group: dict[int, list[str]] = {}
         for file in source.files.values():
             by_group.setdefault(file.group, []).append(file.name)
-        shares = [
-            Share(
+        subtasks = [
+            Subtask(
                 f"restore of cold group {group}",
                 partial(put_files, order, source.narrowed(its)),
                 topology.cold_nodes(group),
                 self.needs,
-                progress.of_share(),
+                progress.of_subtask(),
             )
             for group, names in sorted(by_group.items())
             for its in divided(names, max(1, topology.storage_groups // len(by_group)))
         ]
-        for outcome in await self.runner.outcomes(shares):
+        for outcome in await self.runner.outcomes(subtasks):
             if isinstance(outcome, Unavailable):
                 self.failures.append(outcome)
             else:
@@ -493,15 +493,15 @@ class _RestoreRun:
         return {group: index.parts_with(buckets.mask) for group, buckets in enumerate(owned)}
 
     async def _for_groups(
-        self, what: str, works: Mapping[int, Callable[[Site], Awaitable[T]]], progress: ProgressSum
+        self, what: str, works: Mapping[int, Callable[[TaskContext], Awaitable[T]]], progress: ProgressSum
     ) -> dict[int, T]:
-        """Do a share for each of some storage groups. Return the results of those that have not failed."""
+        """Do a subtask for each of some storage groups. Return the results of those that have not failed."""
         nodes_of = self.view.routing.storage_nodes
-        shares = [
-            Share(f"{what} of storage group {group}", work, nodes_of(group), self.needs, progress.of_share())
+        subtasks = [
+            Subtask(f"{what} of storage group {group}", work, nodes_of(group), self.needs, progress.of_subtask())
             for group, work in works.items()
         ]
-        outcomes = dict(zip(works, await self.runner.outcomes(shares), strict=True))
+        outcomes = dict(zip(works, await self.runner.outcomes(subtasks), strict=True))
         self.failures += [one for one in outcomes.values() if isinstance(one, Unavailable)]
         return {group: one for group, one in outcomes.items() if not isinstance(one, Unavailable)}
 

@@ -1,4 +1,4 @@
-"""Reads some buckets into parts of a backup: one share of it.
+"""Reads some buckets into parts of a backup: one subtask of it.
 
 They come from a cut, or from a survivor. A bucket counts only when all files that its links name are in the backup.
 Memory holds one part, and a few of the one before (`reuse.py`), whatever the size of a bucket or of a timeline.
@@ -15,7 +15,7 @@ from itertools import groupby
 from typing import NamedTuple
 
 from ....infra.scripting.drive import drive
-from ....infra.scripting.shares import Site
+from ....infra.scripting.subtasks import TaskContext
 from ....model.blocks.link import Link
 from ....model.keys import bucket_of, is_internal, is_parts_table, is_system, table_in
 from ....model.messages import TimelineState
@@ -63,12 +63,12 @@ class PartWriter:
         )
 
 
-class BucketShare(NamedTuple):
-    """The `source` of a share with its buckets, and the `replica` of a cut that they are read from, while it is well.
+class BucketSubtask(NamedTuple):
+    """The `source` of a subtask with its buckets, and the `replica` of a cut that they are read from, while it is well.
 
     `earlier_parts`: of the backup before, with these buckets. `stored`: cold files that this backup has already.
     `gone`: those that one from survivors does without. `earlier_files`: about the others. `writer`: that of the job,
-    for a share in its process. `erased`: the timelines that may be left out.
+    for a subtask in its process. `erased`: the timelines that may be left out.
     """
 
     source: GroupCut | LoneReplica
@@ -84,7 +84,7 @@ class BucketShare(NamedTuple):
 
 @dataclass(slots=True)
 class BucketsRead:
-    """The result of a share. The counts are as in `BackupReport`.
+    """The result of a subtask. The counts are as in `BackupReport`.
 
     `copies`: its `files` are those that links of the buckets have named. `damage`: of the backup before. Of a backup
     from survivors: `unreadable`, timelines of which damaged rows were left out; `with_links`, buckets whose system
@@ -115,42 +115,44 @@ class _Bucket:
     rows_of: dict[bytes, int] = field(default_factory=dict)  # of the last timeline, in earlier pieces
 
 
-async def read_buckets(order: BackupOrder, share: BucketShare, site: Site) -> BucketsRead:
-    """A share. Its progress is buckets, timelines and items. Raises CutLost, Unavailable, Corrupt."""
-    earlier = await asyncio.to_thread(EarlierBackup, order.target, share.earlier_parts)
-    return await _BucketReader(order, share, site, earlier).run()
+async def read_buckets(order: BackupOrder, subtask: BucketSubtask, context: TaskContext) -> BucketsRead:
+    """A subtask. Its progress is buckets, timelines and items. Raises CutLost, Unavailable, Corrupt."""
+    earlier = await asyncio.to_thread(EarlierBackup, order.target, subtask.earlier_parts)
+    return await _BucketReader(order, subtask, context, earlier).run()
 
 
 class _BucketReader:
     """Carries out one `read_buckets`."""
 
-    def __init__(self, order: BackupOrder, share: BucketShare, site: Site, earlier: EarlierBackup) -> None:
+    def __init__(
+        self, order: BackupOrder, subtask: BucketSubtask, context: TaskContext, earlier: EarlierBackup
+    ) -> None:
         self.order = order
-        self.share = share
-        self.site = site
+        self.subtask = subtask
+        self.context = context
         self.settings = order.settings
         self.earlier = earlier
-        self.limiter = order.limiter(site)
-        self.copier = ColdCopier(order, site, self.limiter, share.earlier_files)
-        self.copier.cold.absent = share.survey.absent_cold_nodes
+        self.limiter = order.limiter(context)
+        self.copier = ColdCopier(order, context, self.limiter, subtask.earlier_files)
+        self.copier.cold.absent = subtask.survey.absent_cold_nodes
         self.report = BucketsRead(copies=self.copier.copies)
-        self.writer = PartWriter(order.target, order.name, unused_numbers()) if site.is_task else share.writer
+        self.writer = PartWriter(order.target, order.name, unused_numbers()) if context.is_task else subtask.writer
         self.waiting: list[_State] = []  # of complete buckets, not yet in a part
         self.waiting_bytes = 0
         self.parts_for_groups = WaitingParts()
 
     async def run(self) -> BucketsRead:
-        source, calls = self.share.source, self.settings.calls
+        source, calls = self.subtask.source, self.settings.calls
         dump: LoneDump | CutDump
         if isinstance(source, LoneReplica):
-            dump = LoneDump(self.site.view, source, calls)
+            dump = LoneDump(self.context.view, source, calls)
         else:
-            dump = CutDump(self.site.view, source, calls, self.share.replica, ids_since_us=self.order.ids_since_us)
+            dump = CutDump(self.context.view, source, calls, self.subtask.replica, ids_since_us=self.order.ids_since_us)
         place: DumpPosition | None = dump.start
         bucket: _Bucket | None = None
         while place is not None:
             known = await asyncio.to_thread(self.earlier.offer, place.cursor, source.buckets.item)
-            states, place = await drive(dump.page(place, known), self.site.transport)
+            states, place = await drive(dump.page(place, known), self.context.transport)
             bucket = await self._take_page(states, bucket)
             if place is not None:
                 self._report_progress(bucket_of(place.cursor))
@@ -166,7 +168,7 @@ class _BucketReader:
     def _report_progress(self, next_bucket: int) -> None:
         timelines = sum(part.timeline_count for part in self.report.parts) + len(self.waiting)
         items = sum(part.item_count for part in self.report.parts)
-        self.site.progress((int(self.share.source.buckets[:next_bucket].sum()), timelines, items))
+        self.context.progress((int(self.subtask.source.buckets[:next_bucket].sum()), timelines, items))
 
     # ------------------------------------------------------------ buckets
 
@@ -177,7 +179,7 @@ class _BucketReader:
             if bucket is None or bucket.number != bucket_of(start):
                 if bucket is not None:
                     await self._finish(bucket)
-                bucket = _Bucket(bucket_of(start), NameFilter(self.share.erased))
+                bucket = _Bucket(bucket_of(start), NameFilter(self.subtask.erased))
             if kept := self._kept(bucket, list(of_table)):
                 size += self._add(bucket, kept)
         self.report.storage_bytes += size
@@ -195,7 +197,7 @@ class _BucketReader:
             states = [one for one in states if isinstance(one, StoredState) or is_backed_up(one.timeline)]
         if is_parts_table(table):
             states = [one if isinstance(one, StoredState) else self.parts_for_groups.left_out(one) for one in states]
-        return [kept for one in states for kept in bucket.names.take(one)] if self.share.erased else states
+        return [kept for one in states for kept in bucket.names.take(one)] if self.subtask.erased else states
 
     def _add(self, bucket: _Bucket, states: list[_State]) -> int:
         """Add some states of one table, and return their size."""
@@ -222,7 +224,7 @@ class _BucketReader:
 
     def _add_links(self, bucket: _Bucket, links: list[Link]) -> None:
         self.report.with_links.add(bucket.number)
-        bucket.files |= files_named_by(links, self.site.view.routing)
+        bucket.files |= files_named_by(links, self.context.view.routing)
         self.report.most_items += sum(
             block.rows for link in links if not is_parts_table(link.table) for block in link.blocks
         )
@@ -238,14 +240,14 @@ class _BucketReader:
 
     async def _copy_files(self, bucket: _Bucket) -> None:
         """Those of a cut are stored already, unless another majority has an open link. Raises CutLost."""
-        copies, share = self.copier.copies, self.share
-        copies.files |= {file: share.stored[file] for file in bucket.files if file in share.stored}
-        copies.gone |= {file: share.gone[file] for file in bucket.files if file in share.gone}
+        copies, subtask = self.copier.copies, self.subtask
+        copies.files |= {file: subtask.stored[file] for file in bucket.files if file in subtask.stored}
+        copies.gone |= {file: subtask.gone[file] for file in bucket.files if file in subtask.gone}
         await self.copier.copy(bucket.files)
         missing = bucket.files.keys() - copies.files.keys()
-        if missing and isinstance(share.source, LoneReplica):
+        if missing and isinstance(subtask.source, LoneReplica):
             self.report.incomplete.add(bucket.number)
-        elif unforeseen := missing - share.gone.keys():
+        elif unforeseen := missing - subtask.gone.keys():
             raise CutLost(f"the links of bucket {bucket.number} refer to {min(unforeseen)}, which is gone")
 
     # ------------------------------------------------------------ parts
@@ -257,7 +259,7 @@ class _BucketReader:
             self.waiting, self.waiting_bytes = [], 0
 
     async def _write_part(self, states: Sequence[_State]) -> None:
-        await asyncio.to_thread(self.order.check_lease, self.site)
+        await asyncio.to_thread(self.order.check_lease, self.context)
         self.report.parts.append(await asyncio.to_thread(self.writer.store, states, self.writer.next_number()))
 
 

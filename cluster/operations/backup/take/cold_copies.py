@@ -1,8 +1,8 @@
 """Stores the cold files of a backup, or finds them there from an earlier one.
 
-A file has blocks of many buckets, so many shares of buckets need it. Therefore the files that links name are found and
-copied first, each by one share. Right after the cut that is done again, with its links. So only the few files that
-a sink has written in between have to be copied within `sink.orphan_grace`, and no file is pinned.
+A file has blocks of many buckets, so many subtasks of buckets need it. Therefore the files that links name are found
+and copied first, each by one subtask. Right after the cut that is done again, with its links. So only the few files
+that a sink has written in between have to be copied within `sink.orphan_grace`, and no file is pinned.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import numpy as np
 
 from ....errors import Corrupt, Unavailable
 from ....infra.scripting.drive import drive
-from ....infra.scripting.shares import Site
+from ....infra.scripting.subtasks import TaskContext
 from ....model.blocks.link import Link
 from ....model.keys import system_timeline
 from ....model.placement.routing import Routing
@@ -56,7 +56,7 @@ class Earlier(NamedTuple):
 
 @dataclass(slots=True)
 class Copies:
-    """The files that a share has stored or found.
+    """The files that a subtask has stored or found.
 
     `copied`: the names of those that it has stored. `gone`: why a file is not in a backup from survivors.
     `unusable`: the names of those whose earlier copy could not be read.
@@ -94,48 +94,55 @@ def files_named_by(links: Iterable[Link], routing: Routing) -> dict[str, NamedFi
     }
 
 
-async def find_files(buckets: Sequence[int], calls: SinkSettings, site: Site) -> dict[str, NamedFile]:
-    """A share: return the files that the links of some buckets name now. If some can't be read, they are left out."""
+async def find_files(buckets: Sequence[int], calls: SinkSettings, context: TaskContext) -> dict[str, NamedFile]:
+    """A subtask: return the files that the links of some buckets name now. If some can't be read, they are left out."""
     named: dict[str, NamedFile] = {}
     for start in range(0, len(buckets), _BUCKETS_AT_ONCE):
-        script = strong_links(site.view, buckets[start : start + _BUCKETS_AT_ONCE], calls, owners=False)
+        script = strong_links(context.view, buckets[start : start + _BUCKETS_AT_ONCE], calls, owners=False)
         try:
-            links = await drive(script, site.transport)
+            links = await drive(script, context.transport)
         except Unavailable:
             break  # the cut waits longer, and can say more
-        named |= files_named_by((link for its in links.values() for link in its), site.view.routing)
+        named |= files_named_by((link for its in links.values() for link in its), context.view.routing)
     return named
 
 
-async def find_files_of_cut(cut: GroupCut, calls: SinkSettings, site: Site) -> dict[str, NamedFile]:
-    """A share: return the files that the links of a cut name. Raises like `CutDump.page`."""
-    dump = CutDump(site.view, cut, calls, only=[system_timeline(one) for one in np.flatnonzero(cut.buckets).tolist()])
+async def find_files_of_cut(cut: GroupCut, calls: SinkSettings, context: TaskContext) -> dict[str, NamedFile]:
+    """A subtask: return the files that the links of a cut name. Raises like `CutDump.page`."""
+    dump = CutDump(
+        context.view, cut, calls, only=[system_timeline(one) for one in np.flatnonzero(cut.buckets).tolist()]
+    )
     named: dict[str, NamedFile] = {}
     place: DumpPosition | None = dump.start
     while place is not None:
-        states, place = await drive(dump.page(place), site.transport)
-        named |= files_named_by((link for state in states for link in links_of(state)), site.view.routing)
+        states, place = await drive(dump.page(place), context.transport)
+        named |= files_named_by((link for state in states for link in links_of(state)), context.view.routing)
     return named
 
 
 async def copy_files(
-    order: BackupOrder, files: Mapping[str, NamedFile], earlier: Earlier, node: str, absent: frozenset[str], site: Site
+    order: BackupOrder,
+    files: Mapping[str, NamedFile],
+    earlier: Earlier,
+    node: str,
+    absent: frozenset[str],
+    context: TaskContext,
 ) -> Copies:
-    """A share: store some files, from `node` if it has them. One that is gone by now is left out."""
-    copier = ColdCopier(order, site, order.limiter(site), earlier)
+    """A subtask: store some files, from `node` if it has them. One that is gone by now is left out."""
+    copier = ColdCopier(order, context, order.limiter(context), earlier)
     copier.cold.preferred, copier.cold.absent = node, absent
     await copier.copy(files)
     return copier.copies
 
 
 class ColdCopier:
-    """Copies the files of one share."""
+    """Copies the files of one subtask."""
 
-    def __init__(self, order: BackupOrder, site: Site, limiter: RateLimiter, earlier: Earlier) -> None:
+    def __init__(self, order: BackupOrder, context: TaskContext, limiter: RateLimiter, earlier: Earlier) -> None:
         self.copies = Copies()
-        self.cold = ColdTier(site.view, site.transport, order.settings.calls, limiter)
+        self.cold = ColdTier(context.view, context.transport, order.settings.calls, limiter)
         self.order = order
-        self.site = site
+        self.context = context
         self.target = order.target
         self.settings = order.settings
         self.earlier = earlier
@@ -172,7 +179,7 @@ class ColdCopier:
             found = await self._fetch(file, group, spool)
             if found is None or not self.settings.copy_cold:
                 return found
-            await asyncio.to_thread(self.order.check_lease, self.site)
+            await asyncio.to_thread(self.order.check_lease, self.context)
             stored = await asyncio.to_thread(self.target.write, place, spool.pieces(), is_shared=True)
         if (stored.size, stored.crc) != (found.size, found.crc):
             raise Corrupt(f"{file} was changed in transit to {self.target.uri}")
@@ -188,7 +195,9 @@ class ColdCopier:
         try:
             found = await self.cold.fetch(file, group, spool)
         except (Corrupt, Unavailable) as error:
-            is_passing = isinstance(error, Unavailable) and self.site.view.routing.topology.prefix_of(group) is not None
+            is_passing = (
+                isinstance(error, Unavailable) and self.context.view.routing.topology.prefix_of(group) is not None
+            )
             if is_passing or not self.settings.from_survivors:
                 raise
             found, reason = None, error.message

@@ -1,11 +1,11 @@
-"""Copies what a cluster holds into the folder of a backup, in shares that run side by side (`scripting/shares.py`).
+"""Copies what a cluster holds into the folder of a backup, in subtasks that run side by side (`scripting/subtasks.py`).
 
 1. Each storage group tells which cold files its links name, and each cold node gives some of them (`cold_copies.py`).
 2. The cut is taken (`cut.py`), and renewed until the end.
 3. The files that only its links name are copied, and then the consumer groups (`group_dump.py`).
 4. Each storage replica gives some of its group's buckets (`bucket_reader.py`).
 
-The first share that fails ends the others. If the cut is lost, it all begins again at step 2; the cold files stay. A
+The first subtask that fails ends the others. If the cut is lost, it all begins again at step 2; the cold files stay. A
 backup from survivors leaves out step 1, and takes no cut of the buckets that it reads from a survivor.
 """
 
@@ -22,7 +22,7 @@ import numpy as np
 from ....base.support.backoff import doubled_s
 from ....errors import Corrupt, Unavailable
 from ....infra.scripting.drive import drive
-from ....infra.scripting.shares import ProgressSum, Runner, Share, Site, divided
+from ....infra.scripting.subtasks import ProgressSum, Runner, Subtask, TaskContext, divided
 from ....infra.scripting.view import View
 from ....infra.transports.base import Transport
 from ....model.placement.bucket_set import BucketSet
@@ -31,7 +31,7 @@ from ..archive.dump import CutLost
 from ..archive.format import BackupPart, SavedGroups
 from ..archive.part_index import PartIndex, index_parts
 from ..salvage.survivors import LoneReplica, Survey
-from .bucket_reader import BucketShare, BucketsRead, PartWriter, read_buckets
+from .bucket_reader import BucketsRead, BucketSubtask, PartWriter, read_buckets
 from .cold_copies import Copies, Earlier, NamedFile, copy_files, find_files, find_files_of_cut
 from .cut import Cut, GroupCut, end_cut, renew_cut, take_cut
 from .erased_names import Erased, find_erased
@@ -44,13 +44,13 @@ _GROUPS_EVERY_S = 10.0
 _SPARE_CUTS = 8  # beside one for each storage node, which a rolling restart may cost
 _PAUSE_S, _LONGEST_PAUSE_S = 0.2, 10.0
 
-_Search = Callable[[Site], Awaitable[dict[str, NamedFile]]]
+_Search = Callable[[TaskContext], Awaitable[dict[str, NamedFile]]]
 _Named = Mapping[int, Mapping[str, NamedFile]]  # by the storage group of their links
 
 
 @dataclass(slots=True)
 class BackupCopier:
-    """The copying of one backup. `needs`: see `Share`. `progress`: gets the numbers of buckets, timelines and items.
+    """The copying of one backup. `needs`: see `Subtask`. `progress`: gets the numbers of buckets, timelines and items.
 
     `earlier_parts`, `earlier_files`: of the backup before. `damage`: what is wrong with that. `copies`: all cold files
     that were stored or found; a sink may have replaced some before the cut. `cuts_lost`: the reason for each.
@@ -73,10 +73,11 @@ class BackupCopier:
     cuts_lost: list[str] = field(default_factory=list)
     _index: PartIndex | None = None
     _misses: Counter[str] = field(default_factory=Counter)  # for how many cuts each cold file was not found
-    _unfinished: set[tuple[int, int]] = field(default_factory=set)  # storage group and replica of each share of buckets
+    # storage group and replica of each subtask of buckets
+    _unfinished: set[tuple[int, int]] = field(default_factory=set)
 
     async def run(self) -> list[BucketsRead]:
-        """Return the results of the shares of buckets. Raises Unavailable, Corrupt."""
+        """Return the results of the subtasks of buckets. Raises Unavailable, Corrupt."""
         if self.order.settings.from_survivors:
             return await self._copy_from_any_cut()
         return await while_checked(self._copy_all(), self._require_groups, _GROUPS_EVERY_S)
@@ -134,16 +135,16 @@ class BackupCopier:
         # Survivors may have links and timelines of different times.
         if self.consumers is not None and not order.settings.from_survivors:
             erased = await asyncio.to_thread(find_erased, order.target, self.consumers)
-        return await self.runner.results(await self._bucket_shares(cut, named, erased))
+        return await self.runner.results(await self._bucket_subtasks(cut, named, erased))
 
     # ------------------------------------------------------------ cold files
 
     async def _find_files(self, searches: Mapping[int, _Search]) -> _Named:
-        shares = [
-            Share(f"backup of the links of storage group {group}", search, self.view.routing.storage_nodes(group))
+        subtasks = [
+            Subtask(f"backup of the links of storage group {group}", search, self.view.routing.storage_nodes(group))
             for group, search in searches.items()
         ]
-        return dict(zip(searches, await self.runner.results(shares), strict=True))
+        return dict(zip(searches, await self.runner.results(subtasks), strict=True))
 
     async def _copy_files(self, named: _Named) -> None:
         """Store those of some files that are not stored yet, as far as the cluster still has them."""
@@ -152,7 +153,7 @@ class BackupCopier:
             for name, file in files.items():
                 if name not in self.copies.files and name not in self.copies.gone:
                     by_group.setdefault(file.group, {})[name] = file
-        shares: list[Share[Copies]] = []
+        subtasks: list[Subtask[Copies]] = []
         topology, absent = self.view.routing.topology, self.survey.absent_cold_nodes
         for group in sorted(by_group.keys() & set(topology.all_cold_groups)):
             files, nodes = by_group[group], topology.cold_nodes(group)
@@ -161,8 +162,8 @@ class BackupCopier:
                 its, node = names[number::count], nodes[number % len(nodes)]  # the files of one run are alike in size
                 earlier = self.earlier_files.narrowed(its)
                 work = partial(copy_files, self.order, {name: files[name] for name in its}, earlier, node, absent)
-                shares.append(Share(f"backup of {node}", work, [node], self.needs))
-        for copies in await self.runner.results(shares):
+                subtasks.append(Subtask(f"backup of {node}", work, [node], self.needs))
+        for copies in await self.runner.results(subtasks):
             self.copies.add(copies)
 
     def _require_files(self, named: _Named) -> None:
@@ -177,7 +178,7 @@ class BackupCopier:
 
     # ------------------------------------------------------------ buckets
 
-    async def _bucket_shares(self, cut: Cut, named: _Named, erased: Erased) -> list[Share[BucketsRead]]:
+    async def _bucket_subtasks(self, cut: Cut, named: _Named, erased: Erased) -> list[Subtask[BucketsRead]]:
         topology, copies, target = self.view.routing.topology, self.copies, self.order.target
         sources: list[tuple[int, int, str, GroupCut | LoneReplica]] = [
             (lone.group, -1, lone.node, lone) for lone in self.survey.lone
@@ -189,24 +190,26 @@ class BackupCopier:
         if len(sources) > 1 and self._index is None:
             self._index = await index_parts(self.runner, target, self.earlier_parts, len(named) or 1, self.needs)
             self.damage = next((error.message for error in self._index.errors if isinstance(error, Corrupt)), "")
-        shares, progress = [], ProgressSum(self.progress)
+        subtasks, progress = [], ProgressSum(self.progress)
         for group, replica, node, source in sources:
             parts = self.earlier_parts if self._index is None else self._index.parts_with(source.buckets)
             is_lone = isinstance(source, LoneReplica)
             names = copies.files if is_lone else named[group]
             stored = {name: copies.files[name] for name in names if name in copies.files}
             earlier = self.earlier_files if is_lone else Earlier({}, {})
-            share = BucketShare(source, replica, parts, stored, copies.gone, earlier, self.writer, self.survey, erased)
-            update = partial(self._note_progress, (group, replica), int(source.buckets.sum()), progress.of_share())
-            shares.append(
-                Share(f"backup of {node}", partial(read_buckets, self.order, share), [node], self.needs, update)
+            subtask = BucketSubtask(
+                source, replica, parts, stored, copies.gone, earlier, self.writer, self.survey, erased
+            )
+            update = partial(self._note_progress, (group, replica), int(source.buckets.sum()), progress.of_subtask())
+            subtasks.append(
+                Subtask(f"backup of {node}", partial(read_buckets, self.order, subtask), [node], self.needs, update)
             )
         self._unfinished = {(group, replica) for group, replica, _, _ in sources}
-        return shares
+        return subtasks
 
     def _note_progress(
-        self, share: tuple[int, int], buckets: int, add: Callable[[Sequence[int]], None], progress: Sequence[int]
+        self, subtask: tuple[int, int], buckets: int, add: Callable[[Sequence[int]], None], progress: Sequence[int]
     ) -> None:
         if progress[0] == buckets:
-            self._unfinished.discard(share)
+            self._unfinished.discard(subtask)
         add(progress)

@@ -1,10 +1,10 @@
-"""The settings of a backup, and what all its shares are told."""
+"""The settings of a backup, and what all its subtasks are told."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from ....infra.scripting.shares import Site
+from ....infra.scripting.subtasks import TaskContext
 from ...sink.settings import SinkSettings
 from ..archive.cold_files import RateLimiter, rate_limiter
 from ..archive.format import YOUNG_S, KnownFolder
@@ -34,7 +34,7 @@ class BackupSettings:
 
 @dataclass(frozen=True, slots=True)
 class BackupOrder:
-    """The backup that a share is of."""
+    """The backup that a subtask is of."""
 
     target: Target
     name: str
@@ -47,10 +47,10 @@ class BackupOrder:
         """The time before which a restore needs no request ids: see `RestoreSettings.young_s`."""
         return self.began_us - int(YOUNG_S * 1e6)
 
-    def limiter(self, site: Site) -> RateLimiter:
-        """Return the limiter of a share's reads."""
-        return rate_limiter(self.settings.bytes_per_s, site.view.now, site.rate_fraction)
+    def limiter(self, context: TaskContext) -> RateLimiter:
+        """Return the limiter of a subtask's reads."""
+        return rate_limiter(self.settings.bytes_per_s, context.view.now, context.rate_fraction)
 
-    def check_lease(self, site: Site) -> None:
+    def check_lease(self, context: TaskContext) -> None:
         """Before each write: raise Unavailable if the backup has ended, or was overtaken. Blocks."""
-        self.lease.check(is_task=site.is_task)
+        self.lease.check(is_task=context.is_task)

@@ -20,7 +20,7 @@ import numpy as np
 from ....errors import Corrupt, InvalidRequest, Unavailable
 from ....infra.scripting.clocks import unconfirmed_time
 from ....infra.scripting.drive import drive
-from ....infra.scripting.shares import Connection, Runner
+from ....infra.scripting.subtasks import Connection, Runner
 from ....infra.scripting.view import View
 from ....infra.transports.base import Transport
 from ....model.keys import bucket_of, is_system
@@ -115,7 +115,7 @@ async def take_backup(
 ) -> BackupReport:
     """Write a backup of the whole cluster to `target`, under `name`. It counts only once its manifest is written.
 
-    `runner`: by default this process does all shares.
+    `runner`: by default this process does all subtasks.
     Raises InvalidRequest if that name exists already, Unavailable, Corrupt if a cold file is damaged in every copy.
     """
     settings = settings or BackupSettings()
@@ -153,7 +153,7 @@ class _BackupRun:
         self.last: Manifest | None = None  # the latest ordinary backup of this cluster
         self.damage = ""  # of that one
         self.earlier = Earlier({}, {})
-        self.read = BucketsRead()  # of all shares
+        self.read = BucketsRead()  # of all subtasks
         self.copies = Copies()  # likewise; a sink may have replaced some of these files before the cut
         self.files: dict[str, ColdFile] = {}  # those that the backup needs
 
@@ -313,7 +313,7 @@ class _BackupRun:
                 self.earlier = Earlier({file.name: file for file in listed}, sizes)
                 return  # other files of earlier ones have been removed since
 
-    # ------------------------------------------------------------ shares
+    # ------------------------------------------------------------ subtasks
 
     async def _copy(self, began_us: int) -> SavedGroups | None:
         """Store the cold files, the buckets and the consumer groups; return those. Raises Unavailable, Corrupt."""
@@ -363,7 +363,7 @@ class _BackupRun:
         report.copied_bytes = sum(self.copies.files[name].size for name in self.copies.copied)
 
     def _check_folder(self, manifest: Manifest) -> None:
-        """Check that this folder has all that the shares have written or kept. Blocks."""
+        """Check that this folder has all that the subtasks have written or kept. Blocks."""
         listed = self.target.entries(self.name)[1]
         sizes = {f"{self.name}/{file}": size for file, size in listed.items()}
         wanted = {file.name: file.size for part in manifest.parts for file in (part.timelines, part.items)}

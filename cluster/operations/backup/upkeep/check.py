@@ -1,6 +1,6 @@
 """Checks a backup without restoring it: reads every byte, and verifies that everything it names exists.
 
-The parts, the cold files and the large values are each read in as many shares as the backup has storage groups.
+The parts, the cold files and the large values are each read in as many subtasks as the backup has storage groups.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from ....errors import Corrupt, TimeTierError
-from ....infra.scripting.shares import ProgressSum, Runner, Share, Site, divided
+from ....infra.scripting.subtasks import ProgressSum, Runner, Subtask, TaskContext, divided
 from ....model.keys import bucket_of, is_parts_table, main_table, split_timeline
 from ....model.timelines.heads import MARKER, head_of
 from ....nodes.replica.state.rows import ROW_HEAD_BYTES
@@ -70,16 +70,16 @@ class CheckReport:
         if len(self.errors) < MAX_ERRORS:
             self.errors.append(error.message)
 
-    def add(self, share: CheckReport) -> None:
-        """Add what a share has found."""
+    def add(self, subtask: CheckReport) -> None:
+        """Add what a subtask has found."""
         for name in ("timelines", "items", "links", "parts", "files", "bytes", "large_values"):
-            setattr(self, name, getattr(self, name) + getattr(share, name))
-        self.errors = (self.errors + share.errors)[:MAX_ERRORS]
+            setattr(self, name, getattr(self, name) + getattr(subtask, name))
+        self.errors = (self.errors + subtask.errors)[:MAX_ERRORS]
 
 
 @dataclass(slots=True)
 class _PartsRead:
-    """What a share has found in some parts.
+    """What a subtask has found in some parts.
 
     `large_tables`: those with large values. `ends`: the first and the last bucket of each part, unless it is empty.
     """
@@ -90,7 +90,7 @@ class _PartsRead:
     ends: list[tuple[int, int] | None] = field(default_factory=list)
 
 
-async def check_in_shares(
+async def check_in_subtasks(
     runner: Runner,
     target: Target,
     manifest: Manifest,
@@ -101,13 +101,13 @@ async def check_in_shares(
     """Read all of a backup and return what was found.
 
     `elsewhere`: location of the cold files, for a backup that only names them. `progress`: called with (bytes done,
-    total). Memory: 16 bytes for each cold block; in a share one part, or one large value.
+    total). Memory: 16 bytes for each cold block; in a subtask one part, or one large value.
     """
     return await _Check(runner, target, manifest, progress).run(elsewhere)
 
 
 class _Check:
-    """Carries out one `check_in_shares`."""
+    """Carries out one `check_in_subtasks`."""
 
     def __init__(
         self, runner: Runner, target: Target, manifest: Manifest, progress: Callable[[int, int], None]
@@ -153,8 +153,8 @@ class _Check:
 
     async def _check_parts(self) -> _PartsRead:
         manifest, read = self.manifest, _PartsRead(self.report)
-        shares = divided(manifest.parts, manifest.storage_groups)
-        works = [partial(_read_parts, self.target, its, manifest.buckets) for its in shares]
+        subtasks = divided(manifest.parts, manifest.storage_groups)
+        works = [partial(_read_parts, self.target, its, manifest.buckets) for its in subtasks]
         for one in await self._results("parts", works):
             self.report.add(one.report)
             read.large_tables |= one.large_tables
@@ -165,15 +165,15 @@ class _Check:
 
     async def _check_cold(self, source: ColdSource, blocks: _Blocks) -> None:
         names, count = list(source.files), self.manifest.storage_groups
-        shares = [names[number::count] for number in range(min(count, len(names)))]
+        subtasks = [names[number::count] for number in range(min(count, len(names)))]
         works = [
-            partial(_read_files, source.narrowed(its), {name: blocks.get(name, []) for name in its}) for its in shares
+            partial(_read_files, source.narrowed(its), {name: blocks.get(name, []) for name in its}) for its in subtasks
         ]
         for one in await self._results("cold files", works):
             self.report.add(one)
 
     async def _check_large_values(self, source: ColdSource, read: _PartsRead) -> None:
-        """A share gets whole buckets: the head of a value and its parts may be in different parts of the backup."""
+        """A subtask gets whole buckets: the head of a value and its parts may be in different parts of the backup."""
         parts = [part for part, ends in zip(self.manifest.parts, read.ends, strict=True) if ends]
         ends = [one for one in read.ends if one]
         starts = [at for at in range(len(parts)) if not at or ends[at - 1][1] != ends[at][0]]
@@ -191,15 +191,15 @@ class _Check:
         for one in await self._results("large values", works):
             self.report.add(one)
 
-    async def _results(self, what: str, works: Sequence[Callable[[Site], Awaitable[T]]]) -> list[T]:
-        shares = [
-            Share(f"check of a backup's {what} {number}", work, (), self.needs, self.progress.of_share())
+    async def _results(self, what: str, works: Sequence[Callable[[TaskContext], Awaitable[T]]]) -> list[T]:
+        subtasks = [
+            Subtask(f"check of a backup's {what} {number}", work, (), self.needs, self.progress.of_subtask())
             for number, work in enumerate(works, 1)
         ]
-        return await self.runner.results(shares)
+        return await self.runner.results(subtasks)
 
 
-async def _read_parts(target: Target, parts: Sequence[BackupPart], buckets: int, site: Site) -> _PartsRead:
+async def _read_parts(target: Target, parts: Sequence[BackupPart], buckets: int, context: TaskContext) -> _PartsRead:
     read = _PartsRead(CheckReport("", ""))
     for part in parts:
         try:
@@ -207,7 +207,7 @@ async def _read_parts(target: Target, parts: Sequence[BackupPart], buckets: int,
         except TimeTierError as error:
             read.report.add_error(error)
         read.report.bytes += part.timelines.size + part.items.size
-        site.progress((read.report.bytes,))
+        context.progress((read.report.bytes,))
     return read
 
 
@@ -231,7 +231,7 @@ def _read_part(target: Target, part: BackupPart, buckets: int, read: _PartsRead)
     report.parts += 1
 
 
-async def _read_files(source: ColdSource, blocks: _Blocks, site: Site) -> CheckReport:
+async def _read_files(source: ColdSource, blocks: _Blocks, context: TaskContext) -> CheckReport:
     report = CheckReport("", "")
     for file in source.files.values():
         try:
@@ -240,7 +240,7 @@ async def _read_files(source: ColdSource, blocks: _Blocks, site: Site) -> CheckR
             report.add_error(error)
         report.files += 1
         report.bytes += file.size
-        site.progress((report.bytes,))
+        context.progress((report.bytes,))
     return report
 
 
@@ -254,7 +254,7 @@ def _read_file(source: ColdSource, file: ColdFile, blocks: Sequence[npt.NDArray[
 
 
 async def _join_large_values(
-    target: Target, manifest: Manifest, source: ColdSource, tables: set[bytes], _: Site
+    target: Target, manifest: Manifest, source: ColdSource, tables: set[bytes], _: TaskContext
 ) -> CheckReport:
     """Join each visible large value of these tables, and compare it with the checksum in its head."""
     report = CheckReport("", "")

@@ -65,7 +65,7 @@ def _listed(target: Target, name: str) -> ListedBackup:
 def tables_in(target: Target, manifest: Manifest) -> dict[str, bool]:
     """Return the tables with timelines in a backup, and whether each may have items. Raises Corrupt, Unavailable."""
     tables: dict[str, bool] = {}
-    for part in manifest.parts:  # by columns, since no share of a restore does this
+    for part in manifest.parts:  # by columns, since no subtask of a restore does this
         found = read_timelines(target.read(part.timelines), part.timelines.name)
         version, wiped, items = (found[name].to_numpy() for name in ("version", "wiped", "items"))
         with_items = set(found["table"].filter(_may_have_items(version, wiped, items)).unique().to_pylist())

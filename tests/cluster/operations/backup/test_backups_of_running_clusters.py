@@ -161,7 +161,8 @@ def test_a_bucket_that_sinks_while_it_is_read_is_as_at_the_cut(tmp_path: Path) -
             def sinks_first(handle: Handler) -> Handler:
                 async def handling(message: Message) -> Message | None:
                     cursor = message.dump.cursor if isinstance(message, DumpCut) else b""
-                    if cursor > min(timelines) and bucket_of(cursor) == 5 and not sunk.is_set():  # not another share's
+                    # not another subtask's
+                    if cursor > min(timelines) and bucket_of(cursor) == 5 and not sunk.is_set():
                         sunk.set()
                         await old.sink("t", 300, "between")
                         await wait_for(lambda: old.evicted() >= 30 * len(timelines), "rows to be evicted")

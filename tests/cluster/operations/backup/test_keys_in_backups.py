@@ -37,7 +37,7 @@ from timetier.cluster.operations.backup.take.take import BackupReport, take_back
 from timetier.cluster.operations.sink.settings import SinkSettings
 
 from ...access.requests.test_keyed_writes import WRITES, leave_out_tags
-from . import test_shares
+from . import test_subtasks
 from .test_consumer_groups import CONFIG, command
 from .test_survivors import ROW_BY_ROW, SURVIVOR, disaster, owners_of_the_lost
 
@@ -125,19 +125,19 @@ def test_a_job_that_is_run_again_writes_only_what_the_backup_lacks(tmp_path: Pat
 
 
 def test_keys_come_into_another_number_of_groups_by_tasks(tmp_path: Path) -> None:
-    target, owners, answers = Target.of(str(tmp_path / "backups")), test_shares.OWNERS, []
+    target, owners, answers = Target.of(str(tmp_path / "backups")), test_subtasks.OWNERS, []
 
     async def charge(cluster: many_groups.ManyGroups) -> None:
         table = cluster.connect().table("t")
         answers.append(await table.append_many([(one, b"charge") for one in owners], idempotency_key="k"))
-        assert await test_shares.contents(cluster) == [[b"charge"]] * len(owners)
+        assert await test_subtasks.contents(cluster) == [[b"charge"]] * len(owners)
 
     async def old(cluster: many_groups.ManyGroups) -> None:
         await charge(cluster)
-        await test_shares.take(cluster, target, "one", PickledTasks(cluster))
+        await test_subtasks.take(cluster, target, "one", PickledTasks(cluster))
 
     async def new(cluster: many_groups.ManyGroups) -> None:
-        await test_shares.restore(cluster, target, find_backup(target, "one"), PickledTasks(cluster))
+        await test_subtasks.restore(cluster, target, find_backup(target, "one"), PickledTasks(cluster))
         await charge(cluster)
 
     many_groups.play(tmp_path / "old", old)

@@ -9,14 +9,14 @@ import pytest
 from clusters.many_groups import play
 from fakes.pickled_tasks import PausingTransport
 from timetier.cluster.errors import InvalidRequest
-from timetier.cluster.infra.scripting.shares import Runner
+from timetier.cluster.infra.scripting.subtasks import Runner
 from timetier.cluster.operations.backup.archive import leases
 from timetier.cluster.operations.backup.archive.reader import find_backup
 from timetier.cluster.operations.backup.archive.target import Target
 from timetier.cluster.operations.backup.take.order import BackupSettings
 from timetier.cluster.operations.backup.take.own_folder import OwnFolder
 from timetier.cluster.operations.backup.take.take import take_backup
-from timetier.cluster.operations.backup.upkeep.check import check_in_shares
+from timetier.cluster.operations.backup.upkeep.check import check_in_subtasks
 
 OWNERS = [f"u{number}" for number in range(12)]
 
@@ -52,7 +52,7 @@ def test_of_two_backups_with_one_name_the_first_to_finish_stays_whole(tmp_path, 
         runs[1 - winner][0].goes_on.set()
         with pytest.raises(InvalidRequest, match="another command has completed a backup nightly"):
             await runs[1 - winner][1]
-        assert find_backup(target, "nightly") == manifest and (await check_in_shares(Runner(), target, manifest)).ok
+        assert find_backup(target, "nightly") == manifest and (await check_in_subtasks(Runner(), target, manifest)).ok
         assert len(parts()) == 2 * len(manifest.parts) + 1, "the other's parts are gone"
 
     play(tmp_path / "cluster", steps, storage_groups=1, cold_groups=1)

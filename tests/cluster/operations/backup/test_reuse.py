@@ -74,7 +74,7 @@ def test_only_what_has_changed_is_read_again(tmp_path: Path, settings: BackupSet
         assert not has_bytes(tmp_path / "backups", b"secret")
         await cluster.stop_nodes("storage-0-0")
         third = await back_up(cluster, "3", settings)
-        spare = 2 if settings is SMALL else 0  # two shares read what three have written: a page may span three parts
+        spare = 2 if settings is SMALL else 0  # two subtasks read what three have written: a page may span three parts
         assert third.timelines_reused >= third.timelines - spare, "of another replica, and the large value too"
         await cluster.start()
         await cluster.add_group()

@@ -15,7 +15,7 @@ from clusters.scripted_cluster import ScriptedCluster
 from support import virtual_time
 from timetier.cluster.errors import Corrupt, Rejected
 from timetier.cluster.infra.scripting.drive import drive
-from timetier.cluster.infra.scripting.shares import Connection, Runner
+from timetier.cluster.infra.scripting.subtasks import Connection, Runner
 from timetier.cluster.model.config.model import BackupConfig, Config
 from timetier.cluster.model.keys import item_key
 from timetier.cluster.operations.backup.archive.reader import complete_backups

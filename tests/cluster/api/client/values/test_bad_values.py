@@ -21,7 +21,7 @@ _stores: list[timetier.Store] = []
 
 
 @dataclass
-class Share:
+class Subtask:
     n: int
 
     def __post_init__(self) -> None:
@@ -81,8 +81,8 @@ def test_by_default_iterate_yields_all_items_before_a_bad_one(store: timetier.St
 
 def test_whatever_a_type_raises_at_a_value_is_returned(store: timetier.Store, owner: str) -> None:
     fill(store, owner)
-    table = assert_type(store.table("t", values=Share, bad_values="return"), Table[Share | BadValue])
-    assert shown(table.iterate(owner, oldest_first=True)) == [*STORED[:2], Share(2), *STORED[3:5], Share(5)]
+    table = assert_type(store.table("t", values=Subtask, bad_values="return"), Table[Subtask | BadValue])
+    assert shown(table.iterate(owner, oldest_first=True)) == [*STORED[:2], Subtask(2), *STORED[3:5], Subtask(5)]
     assert "ZeroDivisionError" in str(table.timeline(owner).items[-1].value)
     text = assert_type(store.table("t", values="text", bad_values="return"), Table[str | BadValue])
     assert [item.timestamp for item in text.iterate(owner) if isinstance(item.value, BadValue)] == [3]

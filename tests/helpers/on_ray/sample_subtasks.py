@@ -1,4 +1,4 @@
-"""Shares for tests of Ray tasks, in a module that workers can import."""
+"""Subtasks for tests of Ray tasks, in a module that workers can import."""
 
 from __future__ import annotations
 
@@ -12,38 +12,38 @@ from pathlib import Path
 
 from timetier.cluster.base.support.headway import note_headway
 from timetier.cluster.errors import Corrupt, Unavailable
-from timetier.cluster.infra.scripting.shares import Site
+from timetier.cluster.infra.scripting.subtasks import TaskContext
 
 
-async def die(times: int, site: Site) -> tuple[int, int, int]:
+async def die(times: int, context: TaskContext) -> tuple[int, int, int]:
     """Return the attempt, the process and its niceness."""
-    if site.attempt < times:
+    if context.attempt < times:
         await asyncio.sleep(0.5)
         os.kill(os.getpid(), signal.SIGKILL)
-    site.progress(site.attempt)
-    return site.attempt, os.getpid(), os.nice(0)
+    context.progress(context.attempt)
+    return context.attempt, os.getpid(), os.nice(0)
 
 
-async def fail(_: Site) -> None:
+async def fail(_: TaskContext) -> None:
     raise Corrupt("an error of the share")
 
 
-async def vanish(site: Site) -> int:
-    if not site.attempt:
+async def vanish(context: TaskContext) -> int:
+    if not context.attempt:
         raise asyncio.CancelledError
-    return site.attempt
+    return context.attempt
 
 
 def refuse() -> None:
     raise Unavailable("no such folder")
 
 
-async def flood(path: Path, site: Site) -> None:
+async def flood(path: Path, context: TaskContext) -> None:
     """Deliver output for ever. The file has the number of pieces."""
     try:
         for count in itertools.count():
             await asyncio.to_thread(path.write_text, str(count))
-            await site.output(count)
+            await context.output(count)
     finally:
         path.unlink()  # noqa: ASYNC240
 
@@ -53,13 +53,13 @@ def open_pipe(path: Path) -> None:
     path.read_bytes()
 
 
-async def hang_in_a_task(path: Path, site: Site) -> bool:
-    if site.is_task:
+async def hang_in_a_task(path: Path, context: TaskContext) -> bool:
+    if context.is_task:
         await asyncio.to_thread(open_pipe, path)
-    return site.is_task
+    return context.is_task
 
 
-async def crawl(seconds: int, site: Site) -> bool:
+async def crawl(seconds: int, context: TaskContext) -> bool:
     """Pause, as for a rate limit, and then work in one thread, for so long each."""
 
     def work() -> None:
@@ -71,10 +71,10 @@ async def crawl(seconds: int, site: Site) -> bool:
         logging.getLogger("timetier.trial").warning("the store %s", "throttles")
     await asyncio.sleep(seconds)
     await asyncio.to_thread(work)
-    return site.is_task
+    return context.is_task
 
 
-async def take_a_while(site: Site) -> int:
-    site.progress(os.getpid())
+async def take_a_while(context: TaskContext) -> int:
+    context.progress(os.getpid())
     await asyncio.sleep(4)
-    return site.attempt
+    return context.attempt

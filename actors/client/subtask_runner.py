@@ -1,8 +1,8 @@
-"""Does the shares of a job as Ray tasks, each on the machine of one of its nodes (`cluster/infra/scripting/shares.py`).
+"""Does the subtasks of a job as Ray tasks, each on the machine of one of its nodes (`cluster/infra/scripting/subtasks.py`).
 
 A machine has room for a few tasks of a job at a time, and the others wait here. They reserve no processors: the nodes
-may have taken them all, and Ray's autoscaler must not add a machine without data for them. A share that no task can do,
-or whose task hangs, is done by the job itself, which says so.
+may have taken them all, and Ray's autoscaler must not add a machine without data for them. A subtask that no task can
+do, or whose task hangs, is done by the job itself, which says so.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import ray
 
 from ...cluster.base.node_names import is_node, tier_of
 from ...cluster.base.support.error_reasons import root_cause
-from ...cluster.infra.scripting.shares import Connection, Runner, Share, TaskLost
+from ...cluster.infra.scripting.subtasks import Connection, Runner, Subtask, TaskLost
 from ...cluster.version import __version__
 from ..runtime.blocking_calls import in_thread
 from ..runtime.environments import pin_options
@@ -44,7 +44,7 @@ from .share_worker import (
 
 T = TypeVar("T")
 
-ATTEMPTS = 3  # of a share whose task is killed; more would only feed a lack of memory
+ATTEMPTS = 3  # of a subtask whose task is killed; more would only feed a lack of memory
 TASK_BYTES = 1 << 30  # of a machine's memory for each task: about what the sink takes at most
 START_S = 120.0  # until a task that Ray does not start, or that hangs before it begins, is given up
 SILENCE_S = 300.0  # likewise for one that has stopped, or hangs
@@ -61,18 +61,18 @@ logger = logging.getLogger(__name__)
 
 @dataclass(slots=True, eq=False)
 class _Machine:
-    """A machine with nodes. `shares`: those placed there that have not ended. `is_unfit`: it has refused or hung."""
+    """A machine with nodes. `subtasks`: those placed there that have not ended. `is_unfit`: it has refused or hung."""
 
     id: str
     address: str
     slots: int
     room: asyncio.Semaphore
-    shares: int = 0
+    subtasks: int = 0
     is_unfit: bool = False
 
 
 class _Refused(Exception):
-    """No task has begun the share."""
+    """No task has begun the subtask."""
 
 
 class _Lost(Exception):
@@ -84,7 +84,7 @@ class _Lost(Exception):
 
 
 class _Stuck(_Lost):
-    """A task lives, but its share makes no headway. Another task on that machine would fare no better."""
+    """A task lives, but its subtask makes no headway. Another task on that machine would fare no better."""
 
 
 def tasks_on(cpus: float, memory_bytes: float) -> int:
@@ -120,22 +120,22 @@ class TaskRunner(Runner):
         self._environment = pin_options(python).get("runtime_env", {})
         self._environment["env_vars"] = self._environment.get("env_vars", {}) | _OWN_WORKERS
 
-    async def _place(self, shares: Sequence[Share[T]]) -> list[Callable[[], Awaitable[T]]]:
+    async def _place(self, subtasks: Sequence[Subtask[T]]) -> list[Callable[[], Awaitable[T]]]:
         await self._find_machines()
         has_one_group = self._topology.storage_groups == self._topology.cold_groups == 1
         if has_one_group and len(set(self._homes.values())) == 1:  # as on a laptop: tasks would mostly add their starts
-            return await super()._place(shares)
-        return [partial(self._do, share, self._choose(share)) for share in shares]
+            return await super()._place(subtasks)
+        return [partial(self._do, subtask, self._choose(subtask)) for subtask in subtasks]
 
     def _fraction_here(self) -> float:
         return max(1.0 - self._fractions, self._fraction_of_a_task())
 
     def _fraction_of_a_task(self) -> float:
-        """It only grows as shares end, so the fractions of those that run never add up to more than 1."""
+        """It only grows as subtasks end, so the fractions of those that run never add up to more than 1."""
         return 1 / self._at_once()
 
     def _at_once(self) -> int:
-        return max(1, self._at_work + sum(min(one.slots, one.shares) for one in self._machines.values()))
+        return max(1, self._at_work + sum(min(one.slots, one.subtasks) for one in self._machines.values()))
 
     # ------------------------------------------------------------ machines
 
@@ -152,12 +152,12 @@ class TaskRunner(Runner):
                 machine = _Machine(node["NodeID"], node["NodeManagerAddress"], slots, asyncio.Semaphore(slots))
                 self._machines[machine.id] = machine
 
-    def _choose(self, share: Share[Any]) -> _Machine | None:
-        """Place a share on the least busy machine of its nodes, or else of any nodes: others may lack TimeTier."""
-        homes = [self._homes[node] for node in share.beside if node in self._homes] or self._homes.values()
-        machine = min(map(self._machines.__getitem__, homes), key=lambda one: one.shares / one.slots, default=None)
+    def _choose(self, subtask: Subtask[Any]) -> _Machine | None:
+        """Place a subtask on the least busy machine of its nodes, or else of any nodes: others may lack TimeTier."""
+        homes = [self._homes[node] for node in subtask.beside if node in self._homes] or self._homes.values()
+        machine = min(map(self._machines.__getitem__, homes), key=lambda one: one.subtasks / one.slots, default=None)
         if machine is not None:
-            machine.shares += 1
+            machine.subtasks += 1
         return machine
 
     def _note_once(self, subject: str, text: str, *, is_needed: bool = True) -> None:
@@ -165,16 +165,16 @@ class TaskRunner(Runner):
             self._noted.add(subject)
             self._note(text)
 
-    # ------------------------------------------------------------ one share
+    # ------------------------------------------------------------ one subtask
 
-    async def _do(self, share: Share[T], machine: _Machine | None) -> T:
+    async def _do(self, subtask: Subtask[T], machine: _Machine | None) -> T:
         attempt = 0
         while machine is not None:
             try:
                 async with machine.room:
                     if machine.is_unfit:
                         break
-                    return await self._in_task(share, machine, attempt)
+                    return await self._in_task(subtask, machine, attempt)
             except _Refused as refused:
                 text = f"tasks on {machine.address} can't do their share, so this command does it: {refused}"
                 self._note_once(machine.id, text)
@@ -183,7 +183,7 @@ class TaskRunner(Runner):
                 break
             except _Lost as lost:
                 attempt += 1
-                text = f"the task `{share.name}` on {machine.address} was lost ({lost})"
+                text = f"the task `{subtask.name}` on {machine.address} was lost ({lost})"
                 is_stuck = isinstance(lost, _Stuck)
                 machine.is_unfit |= is_stuck
                 if lost.has_output or (attempt == ATTEMPTS and not is_stuck):
@@ -193,42 +193,42 @@ class TaskRunner(Runner):
                     break
                 self._note(f"{text}, and is repeated")
             finally:
-                machine.shares -= 1
+                machine.subtasks -= 1
             await self._find_machines()
-            machine = self._choose(share)
-        return await self._here(share, attempt)()
+            machine = self._choose(subtask)
+        return await self._here(subtask, attempt)()
 
-    async def _in_task(self, share: Share[T], machine: _Machine, attempt: int) -> T:
+    async def _in_task(self, subtask: Subtask[T], machine: _Machine, attempt: int) -> T:
         fraction, every_s = self._fraction_of_a_task(), report_interval_s(self._at_once())
-        pickled = pickle.dumps((share.work, share.needs))
+        pickled = pickle.dumps((subtask.work, subtask.needs))
         cluster_id = self._topology.cluster_id
         order = Order(self._connect, cluster_id, pickled, attempt, fraction, self._delay_s(), every_s, __version__)
-        options = {"name": f"timetier {share.name}", "runtime_env": self._environment, **preferring(machine.id, {})}
+        options = {"name": f"timetier {subtask.name}", "runtime_env": self._environment, **preferring(machine.id, {})}
 
         def note(text: str) -> None:  # the tasks of a machine mostly have the same to say
-            line = f"the task `{share.name}` on {machine.address}: {text}"
+            line = f"the task `{subtask.name}` on {machine.address}: {text}"
             self._note_once(f"{machine.id} {text}", line, is_needed=False)
 
         task = _Task(options, order, note)
         self._fractions += fraction
         try:
-            return await task.result_for(share)
+            return await task.result_for(subtask)
         finally:
             self._fractions -= fraction
             await task.end()
 
 
 class _Task:
-    """One attempt at a share. `note`: gets its warnings."""
+    """One attempt at a subtask. `note`: gets its warnings."""
 
     def __init__(self, options: dict[str, Any], order: Order, note: Callable[[str], None]) -> None:
         self._note = note
         self._name = options["name"]
-        self._messages = _remote_share.options(**options).remote(order)
+        self._messages = _remote_subtask.options(**options).remote(order)
         self._has_ended = self._is_silent = False
 
-    async def result_for(self, share: Share[T]) -> T:
-        """Pass on progress and output, and return the result. Raises _Refused, _Lost, and the errors of the share."""
+    async def result_for(self, subtask: Subtask[T]) -> T:
+        """Pass on progress and output, and return the result. Raises _Refused, _Lost, and the errors of the subtask."""
         seen: Counter[str] = Counter()
         while True:
             try:
@@ -247,9 +247,9 @@ class _Task:
             seen[message.kind] += 1
             self._has_ended = message.kind in (REFUSED, FAILED, ENDED)
             if message.kind == PROGRESS and message.value is not None:
-                share.on_progress(message.value)
+                subtask.on_progress(message.value)
             elif message.kind == OUTPUT:
-                await share.on_output(message.value)
+                await subtask.on_output(message.value)
             elif message.kind == WARNING:
                 self._note(message.value)
             elif message.kind == STUCK:
@@ -292,7 +292,7 @@ class _Task:
         return await asyncio.wait_for(in_thread(fetch), timeout_s)
 
 
-_remote_share: Any = ray.remote(num_cpus=0, max_retries=0, **with_backpressure(_MESSAGES_AHEAD))(do_share)
+_remote_subtask: Any = ray.remote(num_cpus=0, max_retries=0, **with_backpressure(_MESSAGES_AHEAD))(do_share)
 
 
 def _survey(namespace: str) -> tuple[dict[str, str], list[dict[str, Any]]]:

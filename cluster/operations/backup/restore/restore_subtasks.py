@@ -1,6 +1,6 @@
-"""The shares of a restore: some cold files, the states of one storage group, and reading that group back.
+"""The subtasks of a restore: some cold files, the states of one storage group, and reading that group back.
 
-A group's states are one share, since a replica builds its table files of states that ascend. Each share can be
+A group's states are one subtask, since a replica builds its table files of states that ascend. Each subtask can be
 repeated, for nodes compare what they have already. They take states and files only while this restore is under way.
 """
 
@@ -16,7 +16,7 @@ from itertools import count
 from typing import NamedTuple
 
 from ....errors import Corrupt, ProtocolError
-from ....infra.scripting.shares import Site
+from ....infra.scripting.subtasks import TaskContext
 from ....model.keys import bucket_of, is_system
 from ....model.messages import AskRestored, Pong, Restore, RestoredBuckets, TimelineState, unpack_i64
 from ....model.placement.bucket_set import BucketSet
@@ -39,7 +39,7 @@ BucketContents = tuple[int, int, bytes]
 
 
 class RestoreOrder(NamedTuple):
-    """What all shares are told.
+    """What all subtasks are told.
 
     `manifest`: without its parts. `restore`: its `restore_name`. `tokens`: see `ColdTier`. `erased`: the timelines of
     owners who were erased since the backup.
@@ -52,22 +52,24 @@ class RestoreOrder(NamedTuple):
     tokens: dict[int, list[str]]
     erased: frozenset[bytes] = frozenset()
 
-    def limiter(self, site: Site) -> RateLimiter:
-        return rate_limiter(self.settings.bytes_per_s, site.view.now, site.rate_fraction)
+    def limiter(self, context: TaskContext) -> RateLimiter:
+        return rate_limiter(self.settings.bytes_per_s, context.view.now, context.rate_fraction)
 
-    def cold_tier(self, site: Site, limiter: RateLimiter) -> ColdTier:
-        cold = ColdTier(site.view, site.transport, self.settings.calls, limiter, max_wait_s=self.settings.max_wait_s)
+    def cold_tier(self, context: TaskContext, limiter: RateLimiter) -> ColdTier:
+        cold = ColdTier(
+            context.view, context.transport, self.settings.calls, limiter, max_wait_s=self.settings.max_wait_s
+        )
         cold.tokens = self.tokens
-        cold.before_piece = partial(require_under_way, site.view, self.restore)
+        cold.before_piece = partial(require_under_way, context.view, self.restore)
         cold.restore = self.restore
         return cold
 
 
 @dataclass(slots=True)
 class Restored:
-    """What a share has sent. The counts are as in `RestoreReport`.
+    """What a subtask has sent. The counts are as in `RestoreReport`.
 
-    `parts_of`: by bucket, places among the parts of the share. `reading_s`: how long a slow replica may take to read
+    `parts_of`: by bucket, places among the parts of the subtask. `reading_s`: how long a slow replica may take to read
     the largest bucket back. `with_chunks`: timelines.
     """
 
@@ -82,54 +84,54 @@ class Restored:
     with_chunks: set[bytes] = field(default_factory=set)
 
 
-async def put_files(order: RestoreOrder, source: ColdSource, site: Site) -> Restored:
-    """A share: write the files of `source` to their cold nodes. Its progress is the files begun."""
-    restored, cold, begun = Restored(), order.cold_tier(site, order.limiter(site)), count()
+async def put_files(order: RestoreOrder, source: ColdSource, context: TaskContext) -> Restored:
+    """A subtask: write the files of `source` to their cold nodes. Its progress is the files begun."""
+    restored, cold, begun = Restored(), order.cold_tier(context, order.limiter(context)), count()
 
     async def copy(file: ColdFile) -> None:
-        site.progress((next(begun),))
+        context.progress((next(begun),))
         if await cold.put(file, lambda: source.pieces(file)):
             restored.files_written += 1
             restored.nbytes += file.size
 
     await copy_each(list(source.files.values()), copy, lambda file: file.size <= SMALL_FILE_BYTES)
-    site.progress((len(source.files),))
+    context.progress((len(source.files),))
     return restored
 
 
 async def send_states(
-    order: RestoreOrder, group: int, parts: Sequence[BackupPart], blocks: ColdSource | None, site: Site
+    order: RestoreOrder, group: int, parts: Sequence[BackupPart], blocks: ColdSource | None, context: TaskContext
 ) -> Restored:
-    """A share: send a storage group its states in some parts. Its progress is the parts done.
+    """A subtask: send a storage group its states in some parts. Its progress is the parts done.
 
     `blocks`: where to find them, if the links are to be rewritten.
     """
-    return await _GroupRestore(order, group, parts, Restored(), site).copy(blocks)
+    return await _GroupRestore(order, group, parts, Restored(), context).copy(blocks)
 
 
 async def check_replicas(
-    order: RestoreOrder, group: int, parts: Sequence[BackupPart], sent: Restored, site: Site
+    order: RestoreOrder, group: int, parts: Sequence[BackupPart], sent: Restored, context: TaskContext
 ) -> None:
-    """A share: compare what each replica of a group reads back with what was sent. Raises Corrupt, Unavailable."""
-    await _GroupRestore(order, group, parts, sent, site).verify()
+    """A subtask: compare what each replica of a group reads back with what was sent. Raises Corrupt, Unavailable."""
+    await _GroupRestore(order, group, parts, sent, context).verify()
 
 
 class _GroupRestore:
     """The work for one storage group."""
 
     def __init__(
-        self, order: RestoreOrder, group: int, parts: Sequence[BackupPart], sent: Restored, site: Site
+        self, order: RestoreOrder, group: int, parts: Sequence[BackupPart], sent: Restored, context: TaskContext
     ) -> None:
         self.order = order
         self.group = group
         self.parts = parts
         self.sent = sent
-        self.site = site
-        self.view = site.view
+        self.context = context
+        self.view = context.view
         self.settings = order.settings
         self.manifest = order.manifest
-        self.limiter = order.limiter(site)
-        self.nodes = Replicas(site.view, site.transport, order.restore, order.settings)
+        self.limiter = order.limiter(context)
+        self.nodes = Replicas(context.view, context.transport, order.restore, order.settings)
         self.resending = asyncio.Lock()  # to one replica at a time, which bounds the memory
         owned = BucketSet.of(self.view.routing.buckets_of_storage_group(group), self.manifest.buckets)
         self.only = owned.mask if self.view.has_several_groups else None
@@ -139,7 +141,7 @@ class _GroupRestore:
     async def copy(self, blocks: ColdSource | None) -> Restored:
         order, rewriter = self.order, None
         if blocks is not None:
-            cold = order.cold_tier(self.site, self.limiter)
+            cold = order.cold_tier(self.context, self.limiter)
             name = f"{order.restore} {self.group}" if self.group else order.restore
             rewriter = LinkRewriter(
                 self.view.routing, self.manifest, name, blocks, cold, self.limiter, self.settings.file_bytes
@@ -161,7 +163,7 @@ class _GroupRestore:
         bucket = -1
         digest = BucketDigest()
         for done, part in enumerate(self.parts):
-            self.site.progress((done,))
+            self.context.progress((done,))
             for state in await asyncio.to_thread(self._states_in, part):
                 if bucket_of(state.timeline) != bucket:
                     self._record_digest(bucket, digest)
@@ -184,7 +186,7 @@ class _GroupRestore:
                 await sender.add(self.group, state, size)
         self._record_digest(bucket, digest)
         await sender.finish()
-        self.site.progress((len(self.parts),))
+        self.context.progress((len(self.parts),))
 
     def _states_in(self, part: BackupPart) -> list[TimelineState]:
         """Return the states of a part, with the request ids that this cluster is to have. Blocks."""
@@ -236,13 +238,13 @@ class _GroupRestore:
         checks = [asyncio.create_task(self._check(node)) for node in self.view.routing.storage_nodes(self.group)]
         try:
             for done, check in enumerate(checks):
-                self.site.progress((done,))
+                self.context.progress((done,))
                 await check
         finally:
             for check in checks:
                 check.cancel()
             await asyncio.gather(*checks, return_exceptions=True)
-        self.site.progress((len(checks),))
+        self.context.progress((len(checks),))
 
     async def _check(self, node: str) -> None:
         expected = self.sent.held

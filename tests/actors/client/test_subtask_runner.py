@@ -1,4 +1,4 @@
-"""Jobs on a real Ray: their shares are named tasks, which are repeated, refused, held back and cancelled."""
+"""Jobs on a real Ray: their subtasks are named tasks, which are repeated, refused, held back and cancelled."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from typing import Any
 import pyarrow.parquet as pq
 import pytest
 import timetier
-from timetier.actors.client import share_tasks
+from timetier.actors.client import subtask_runner
 from timetier.actors.client.connection import connect_async
 from timetier.actors.client.share_worker import Order
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.cluster.errors import Corrupt
-from timetier.cluster.infra.scripting.shares import Runner, Share, TaskLost
+from timetier.cluster.infra.scripting.subtasks import Runner, Subtask, TaskLost
 from timetier.cluster.model.config.model import Config
 from timetier.cluster.operations.sink_job.sink_run import sink_once
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 from timetier.jobs.commands.sink import report_text
-from timetier.tests.helpers.on_ray import sample_shares
+from timetier.tests.helpers.on_ray import sample_subtasks
 
 NAMESPACE, OTHER = "test-share-tasks", "test-share-tasks-restored"
 ITEMS = {(f"u{number}", at): b"%d at %d" % (number, at) for number in range(40) for at in (1, 5_000)}
@@ -62,16 +62,18 @@ def with_runner(steps: Callable[[Runner], Awaitable[Any]]) -> list[str]:
     return notes
 
 
-def test_a_killed_task_is_repeated_and_a_machine_that_cannot_do_a_share_leaves_it_to_the_job(folder: Path) -> None:
+def test_a_killed_task_is_repeated_and_a_machine_that_cannot_do_a_subtask_leaves_it_to_the_job(folder: Path) -> None:
     progress: list[int] = []
 
     async def steps(runner: Runner) -> None:
-        shares = [Share("trial", partial(sample_shares.die, times), on_progress=progress.append) for times in (0, 1)]
-        (first, pid, nice), (second, *_) = await runner.results(shares)
+        subtasks = [
+            Subtask("trial", partial(sample_subtasks.die, times), on_progress=progress.append) for times in (0, 1)
+        ]
+        (first, pid, nice), (second, *_) = await runner.results(subtasks)
         assert (first, second, progress) == (0, 1, [0, 1]) and pid != os.getpid() and nice >= 10
         with pytest.raises(Corrupt, match="of the share"):
-            await runner.results([Share("trial", sample_shares.fail)] * 2)
-        refused = Share("trial", partial(sample_shares.die, 0), needs=[sample_shares.refuse])
+            await runner.results([Subtask("trial", sample_subtasks.fail)] * 2)
+        refused = Subtask("trial", partial(sample_subtasks.die, 0), needs=[sample_subtasks.refuse])
         assert [pid for _, pid, _ in await runner.results([refused] * 2)] == [os.getpid()] * 2
 
     lost, refusal = with_runner(steps)
@@ -97,13 +99,13 @@ class UnknownOrder:
     ],
     ids=["another release", "another order"],
 )
-def test_a_task_of_another_release_leaves_its_share_to_the_job(
+def test_a_task_of_another_release_leaves_its_subtask_to_the_job(
     folder: Path, monkeypatch: pytest.MonkeyPatch, order: Any, reason: str
 ) -> None:
-    monkeypatch.setattr(share_tasks, "Order", order)
+    monkeypatch.setattr(subtask_runner, "Order", order)
 
     async def steps(runner: Runner) -> None:
-        results = await runner.results([Share("trial", partial(sample_shares.die, 0))] * 2)
+        results = await runner.results([Subtask("trial", partial(sample_subtasks.die, 0))] * 2)
         assert [pid for _, pid, _ in results] == [os.getpid()] * 2
 
     (refusal,) = with_runner(steps)
@@ -120,9 +122,9 @@ def test_tasks_are_few_wait_for_the_job_and_end_with_it(folder: Path, tmp_path: 
             await asyncio.Event().wait()
 
         paths = [tmp_path / str(number) for number in range(9)]
-        shares = [Share("trial", partial(sample_shares.flood, path), on_output=take_one) for path in paths]
-        job = asyncio.create_task(runner.results(shares))
-        slots = share_tasks.tasks_on(2, 16 << 30)
+        subtasks = [Subtask("trial", partial(sample_subtasks.flood, path), on_output=take_one) for path in paths]
+        job = asyncio.create_task(runner.results(subtasks))
+        slots = subtask_runner.tasks_on(2, 16 << 30)
         while len(taken) < slots:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
         await asyncio.sleep(3)
@@ -132,15 +134,15 @@ def test_tasks_are_few_wait_for_the_job_and_end_with_it(folder: Path, tmp_path: 
         await asyncio.gather(job, return_exceptions=True)
         assert not any(path.exists() for path in paths), "each has cleaned up"
         with pytest.raises(TaskLost):
-            await runner.results([Share("trial", partial(sample_shares.die, 99))] * 2)
-        assert await runner.results([Share("trial", sample_shares.vanish)] * 2) == [1, 1]
+            await runner.results([Subtask("trial", partial(sample_subtasks.die, 99))] * 2)
+        assert await runner.results([Subtask("trial", sample_subtasks.vanish)] * 2) == [1, 1]
 
     with_runner(steps)
 
 
 @pytest.mark.full
 def test_a_task_that_has_stopped_is_repeated(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(share_tasks, "SILENCE_S", 15.0)
+    monkeypatch.setattr(subtask_runner, "SILENCE_S", 15.0)
     stopped: list[int] = []
 
     async def steps(runner: Runner) -> None:
@@ -149,8 +151,8 @@ def test_a_task_that_has_stopped_is_repeated(folder: Path, monkeypatch: pytest.M
                 stopped.append(pid)
                 os.kill(pid, signal.SIGSTOP)
 
-        shares = [Share("trial", sample_shares.take_a_while, on_progress=on_progress)] * 2
-        assert sorted(await runner.results(shares)) == [0, 1]
+        subtasks = [Subtask("trial", sample_subtasks.take_a_while, on_progress=on_progress)] * 2
+        assert sorted(await runner.results(subtasks)) == [0, 1]
 
     try:
         assert "was silent" in with_runner(steps)[0]
@@ -160,16 +162,16 @@ def test_a_task_that_has_stopped_is_repeated(folder: Path, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("when", ["at work", pytest.param("before it begins", marks=pytest.mark.full)])
-def test_a_share_that_hangs_is_named_and_done_by_the_job(
+def test_a_subtask_that_hangs_is_named_and_done_by_the_job(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, when: str
 ) -> None:
     os.mkfifo(pipe := tmp_path / "pipe")
-    monkeypatch.setattr(share_tasks, "NAMED_AFTER_S", 1.0)
-    monkeypatch.setattr(share_tasks, *(("SILENCE_S", 8.0) if when == "at work" else ("START_S", 20.0)))
-    needs = [] if when == "at work" else [partial(sample_shares.open_pipe, pipe)]
+    monkeypatch.setattr(subtask_runner, "NAMED_AFTER_S", 1.0)
+    monkeypatch.setattr(subtask_runner, *(("SILENCE_S", 8.0) if when == "at work" else ("START_S", 20.0)))
+    needs = [] if when == "at work" else [partial(sample_subtasks.open_pipe, pipe)]
 
     async def steps(runner: Runner) -> None:
-        hanging = Share("trial", partial(sample_shares.hang_in_a_task, pipe), needs=needs)
+        hanging = Subtask("trial", partial(sample_subtasks.hang_in_a_task, pipe), needs=needs)
         assert await runner.results([hanging] * 2) == [False, False]
 
     named, *_, moved = with_runner(steps)
@@ -180,17 +182,17 @@ def test_a_share_that_hangs_is_named_and_done_by_the_job(
 def test_the_warnings_of_tasks_reach_the_operator_and_a_slow_task_is_not_stuck(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(share_tasks, "NAMED_AFTER_S", 2.0)
+    monkeypatch.setattr(subtask_runner, "NAMED_AFTER_S", 2.0)
 
     async def steps(runner: Runner) -> None:
-        assert await runner.results([Share("trial", partial(sample_shares.crawl, 5))] * 2) == [True, True]
+        assert await runner.results([Subtask("trial", partial(sample_subtasks.crawl, 5))] * 2) == [True, True]
 
     (warning,) = with_runner(steps)
     assert re.fullmatch(r"the task `trial` on \S+: the store throttles", warning)
 
 
 def test_the_report_of_a_sink_says_what_has_become_of_its_tasks(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(share_tasks, "Order", lambda *fields: Order(*fields)._replace(release="0.0"))
+    monkeypatch.setattr(subtask_runner, "Order", lambda *fields: Order(*fields)._replace(release="0.0"))
 
     async def sink() -> Any:
         async with await connect_async(namespace=NAMESPACE) as store:
@@ -224,7 +226,7 @@ def test_the_sink_backups_checks_and_exports_run_as_tasks(
             options: dict[str, Any] = {"by_event_time": True, "check_files": False, "purge": False, "warn": pytest.fail}
             return await sink_once(store, f"run-{time.time_ns()}", (), 1_000, **options)
 
-    caplog.set_level(logging.INFO, share_tasks.__name__)
+    caplog.set_level(logging.INFO, subtask_runner.__name__)
     report = asyncio.run(sink())
     assert (report.errors, report.rows) == ([], len(ITEMS) // 2)
     assert tasks_in(caplog) == {"sink of cold group 0", "sink of cold group 1"}
@@ -241,7 +243,7 @@ def test_the_sink_backups_checks_and_exports_run_as_tasks(
 def test_a_restore_to_other_groups_runs_as_tasks(
     folder: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.INFO, share_tasks.__name__)
+    caplog.set_level(logging.INFO, subtask_runner.__name__)
     with timetier.connect(namespace=NAMESPACE) as store:
         store.table("t").put_many([(*key, value) for key, value in ITEMS.items()])
     command("backup", tmp_path / "backups")

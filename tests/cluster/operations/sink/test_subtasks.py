@@ -1,4 +1,4 @@
-"""A run with a share for each cold group: a group that is down holds up only its own work, and old tasks are fenced."""
+"""A run with a subtask for each cold group: a group that is down holds up only its own work, and old tasks are fenced."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ from timetier.cluster.model.blocks.erasure_rounds import run_timeline
 from timetier.cluster.model.keys import timeline_key
 from timetier.cluster.model.messages import FileRemove, FileWrite, Message, Write
 from timetier.cluster.model.placement.cold_rebalancing import ColdRebalancing
-from timetier.cluster.operations.sink import in_shares
-from timetier.cluster.operations.sink.in_shares import SinkWork, find_absent, sink_in_shares
+from timetier.cluster.operations.sink import in_subtasks
+from timetier.cluster.operations.sink.in_subtasks import SinkWork, find_absent, sink_in_subtasks
 from timetier.cluster.operations.sink.plan import chosen_cut_offs
 from timetier.cluster.operations.sink.report import SinkReport
 from timetier.cluster.operations.sink.run import TableSink
@@ -61,7 +61,7 @@ class Runs:
         now_us = self._began_us + int((cluster.now() + self.skipped_s) * 1e6)
         table = TableSink(b"t", policy, chosen_cut_offs(policy, now_us, before=SUNK_BEFORE, by_event_time=True))
         absent = await cluster.run(find_absent(cluster.store.view, settings))
-        report = await sink_in_shares(
+        report = await sink_in_subtasks(
             tasks or PickledTasks(cluster),
             [table] if self.sinks else [],
             run=f"run{next(self._numbers)}",
@@ -233,7 +233,7 @@ def test_the_record_is_joined_and_split_again_with_all_that_it_knows(tmp_path: P
         await runs.fill()
         for first, then in ((runs.run, cluster.sink), (None, runs.run)):
             await cluster.table.put_many([(one, 3, b"replaces the blocks") for one in OWNERS])
-            with nullcontext() if first else mock.patch.object(in_shares, "_groups_with_shares", return_value=[]):
+            with nullcontext() if first else mock.patch.object(in_subtasks, "_groups_with_subtasks", return_value=[]):
                 report = await runs.run(settings=patient)
             assert report.waiting_files and await runs.garbage()
             assert bool(report.erased_by_cold_group) == bool(first)
@@ -278,17 +278,17 @@ def test_a_task_that_outlives_its_run_is_fenced(tmp_path: Path) -> None:
 
 
 def _failing_again(task: Callable[..., Any]) -> Callable[..., Any]:
-    async def fail_later(share: Any, attempt: int, *more: Any) -> Any:
+    async def fail_later(subtask: Any, attempt: int, *more: Any) -> Any:
         if attempt:
             raise Unavailable("it was lost")
-        return await task(share, attempt, *more)
+        return await task(subtask, attempt, *more)
 
     return fail_later
 
 
 @pytest.mark.parametrize("every", [25, pytest.param(1, marks=pytest.mark.full)])
 def test_a_task_may_die_or_pause_at_any_step_beside_the_others(tmp_path: Path, every: int) -> None:
-    """The crash matrix of shares. The task goes on after its share was repeated, after the next run, or never."""
+    """The crash matrix of subtasks. The task goes on after its subtask was repeated, after the next run, or never."""
 
     async def steps(cluster: ManyGroups) -> None:
         runs = Runs(cluster)
@@ -318,7 +318,7 @@ def test_a_task_may_die_or_pause_at_any_step_beside_the_others(tmp_path: Path, e
     play(tmp_path, steps, storage_groups=3)
 
 
-def test_a_rate_limit_is_for_all_shares_together(tmp_path: Path) -> None:
+def test_a_rate_limit_is_for_all_subtasks_together(tmp_path: Path) -> None:
     async def steps(cluster: ManyGroups) -> None:
         runs, calls = Runs(cluster), list[Message]()
         await cluster.table.put_many([(one, 1, b"x") for one in OWNERS])

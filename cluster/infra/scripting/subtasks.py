@@ -1,11 +1,11 @@
-"""Runs the *shares* of a job side by side.
+"""Runs the *subtasks* of a job side by side.
 
-A job plans its work as shares, has a `Runner` do them, and merges their results. A share is a function of a module with
-plain data for arguments, so it can be done anywhere. This runner does it in the job's own process: for a local store,
-in the simulation, and where no task can. That of a cluster starts Ray tasks (`actors/client/share_tasks.py`).
+A job plans its work as subtasks, has a `Runner` do them, and merges their results. A subtask is a function of a module
+with plain data for arguments, so it can be done anywhere. This runner does it in the job's own process: for a local
+store, in the simulation, and where no task can. That of a cluster starts Ray tasks (`actors/client/subtask_runner.py`).
 
 A task may be killed, and is then repeated, perhaps while the first attempt still runs, and it may outlive its job. So
-each share that changes anything must be safe to repeat, and must check that its job is still the current one.
+each subtask that changes anything must be safe to repeat, and must check that its job is still the current one.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from .view import View
 
 T = TypeVar("T")
 
-SHARES_AT_ONCE = 4  # in one process
+SUBTASKS_AT_ONCE = 4  # in one process
 
 
 class TaskLost(Unavailable):
@@ -40,13 +40,13 @@ async def _discard(_: Any) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
-    """What a share gets from the process that does it.
+class TaskContext:
+    """What a subtask gets from the process that does it.
 
     `progress`: tells the job how far it is; only the latest value is sure to arrive. `output`: hands the job a piece of
     the result, and waits while the job is behind. `rate_fraction`: the fraction of the job's rate limits that this
-    share may use now. `attempt`: from 0. `is_task`: it runs in another process than its job. `delay_s`: how long it has
-    waited for its turn, at least.
+    subtask may use now. `attempt`: from 0. `is_task`: it runs in another process than its job. `delay_s`: how long it
+    has waited for its turn, at least.
     """
 
     connection: Connection | None
@@ -69,7 +69,7 @@ class Site:
 
 
 @dataclass(frozen=True, slots=True)
-class Share(Generic[T]):
+class Subtask(Generic[T]):
     """A part of a job.
 
     `name`: for people. `beside`: nodes; it is best done on the machine of one of them. `needs`: functions that block,
@@ -77,7 +77,7 @@ class Share(Generic[T]):
     """
 
     name: str
-    work: Callable[[Site], Awaitable[T]]
+    work: Callable[[TaskContext], Awaitable[T]]
     beside: Sequence[str] = ()
     needs: Sequence[Callable[[], None]] = ()
     on_progress: Callable[[Any], None] = lambda _: None
@@ -85,26 +85,28 @@ class Share(Generic[T]):
 
 
 class Runner:
-    """Does the shares of one job in this process, one step of the job at a time.
+    """Does the subtasks of one job in this process, one step of the job at a time.
 
     `connection`: None for a job that needs no cluster.
     """
 
     def __init__(self, connection: Connection | None = None) -> None:
         self.connection = connection
-        self._room = asyncio.Semaphore(SHARES_AT_ONCE)
+        self._room = asyncio.Semaphore(SUBTASKS_AT_ONCE)
         self._at_work = 0
-        self._handed_s = 0.0  # when it got the present shares
+        self._handed_s = 0.0  # when it got the present subtasks
 
-    async def results(self, shares: Sequence[Share[T]]) -> list[T]:
-        """Return the result of each share. The first error ends the others, and is raised."""
-        return cast("list[T]", await self._run(shares, ()))
+    async def results(self, subtasks: Sequence[Subtask[T]]) -> list[T]:
+        """Return the result of each subtask. The first error ends the others, and is raised."""
+        return cast("list[T]", await self._run(subtasks, ()))
 
-    async def outcomes(self, shares: Sequence[Share[T]]) -> list[T | Unavailable]:
-        """Like `results`, but a share that can't reach its group holds up no other: its error is returned."""
-        return await self._run(shares, (Unavailable,))
+    async def outcomes(self, subtasks: Sequence[Subtask[T]]) -> list[T | Unavailable]:
+        """Like `results`, but a subtask that can't reach its group holds up no other: its error is returned."""
+        return await self._run(subtasks, (Unavailable,))
 
-    async def _run(self, shares: Sequence[Share[T]], tolerated: tuple[type[Unavailable], ...]) -> list[T | Unavailable]:
+    async def _run(
+        self, subtasks: Sequence[Subtask[T]], tolerated: tuple[type[Unavailable], ...]
+    ) -> list[T | Unavailable]:
         async def outcome(work: Callable[[], Awaitable[T]]) -> T | Unavailable:
             try:
                 return await work()
@@ -112,9 +114,9 @@ class Runner:
                 return error
 
         self._handed_s = asyncio.get_running_loop().time()
-        if len(shares) < 2:  # another process would only add its start
-            return [await outcome(self._here(share)) for share in shares]
-        tasks = [asyncio.create_task(outcome(work)) for work in await self._place(shares)]
+        if len(subtasks) < 2:  # another process would only add its start
+            return [await outcome(self._here(subtask)) for subtask in subtasks]
+        tasks = [asyncio.create_task(outcome(work)) for work in await self._place(subtasks)]
         try:
             return await asyncio.gather(*tasks)
         finally:
@@ -123,18 +125,20 @@ class Runner:
                     task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _place(self, shares: Sequence[Share[T]]) -> list[Callable[[], Awaitable[T]]]:
-        """Return for each share a function that waits for its turn, and does it."""
-        return [self._here(share) for share in shares]
+    async def _place(self, subtasks: Sequence[Subtask[T]]) -> list[Callable[[], Awaitable[T]]]:
+        """Return for each subtask a function that waits for its turn, and does it."""
+        return [self._here(subtask) for subtask in subtasks]
 
-    def _here(self, share: Share[T], attempt: int = 0) -> Callable[[], Awaitable[T]]:
+    def _here(self, subtask: Subtask[T], attempt: int = 0) -> Callable[[], Awaitable[T]]:
         async def work() -> T:
             async with self._room:
                 self._at_work += 1
                 try:
-                    progress, output = share.on_progress, share.on_output
-                    site = Site(self.connection, progress, output, rate_fraction, attempt, delay_s=self._delay_s())
-                    return await share.work(site)
+                    progress, output = subtask.on_progress, subtask.on_output
+                    context = TaskContext(
+                        self.connection, progress, output, rate_fraction, attempt, delay_s=self._delay_s()
+                    )
+                    return await subtask.work(context)
                 finally:
                     self._at_work -= 1
 
@@ -152,14 +156,14 @@ class Runner:
 
 
 class ProgressSum:
-    """Adds up the progress of shares, which is a tuple of numbers. `on_change`: gets the sums."""
+    """Adds up the progress of subtasks, which is a tuple of numbers. `on_change`: gets the sums."""
 
     def __init__(self, on_change: Callable[..., None]) -> None:
         self._on_change = on_change
         self._sums: list[int] = []
 
-    def of_share(self) -> Callable[[Sequence[int]], None]:
-        """Return the `on_progress` of a further share."""
+    def of_subtask(self) -> Callable[[Sequence[int]], None]:
+        """Return the `on_progress` of a further subtask."""
         last: list[int] = []
 
         def update(now: Sequence[int]) -> None:

@@ -1,4 +1,4 @@
-"""Backups, restores, checks and comparisons in shares: all nodes take part, and no lost or old task does harm."""
+"""Backups, restores, checks and comparisons in subtasks: all nodes take part, and no lost or old task does harm."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from timetier.cluster.errors import Unavailable
 from timetier.cluster.infra.object_stores.access import UriAccess
 from timetier.cluster.model.messages import DumpCut, FileRead, FileWrite, Message, Restore
 from timetier.cluster.model.placement.topology import BEGINNING, Restoring
-from timetier.cluster.operations.admin.verify import VerifySettings, verify_in_shares
+from timetier.cluster.operations.admin.verify import VerifySettings, verify_in_subtasks
 from timetier.cluster.operations.backup.archive import leases
 from timetier.cluster.operations.backup.archive.format import Manifest
 from timetier.cluster.operations.backup.archive.reader import complete_backups, find_backup
@@ -31,7 +31,7 @@ from timetier.cluster.operations.backup.take.cut import end_cut
 from timetier.cluster.operations.backup.take.held_up import require_groups
 from timetier.cluster.operations.backup.take.order import BackupSettings
 from timetier.cluster.operations.backup.take.take import BackupReport, take_backup
-from timetier.cluster.operations.backup.upkeep.check import check_in_shares
+from timetier.cluster.operations.backup.upkeep.check import check_in_subtasks
 
 OWNERS = [f"u{number}" for number in range(48)]
 THREE_REPLICAS: dict[str, Any] = {"storage_groups": 2, "storage_replicas": 3, "cold_groups": 1, "cold_replicas": 3}
@@ -89,7 +89,7 @@ def test_all_replicas_and_cold_nodes_give_their_share_and_each_file_is_read_once
         second = await take(cluster, target, "second", PickledTasks(cluster))
         assert (second.files_kept, second.timelines) == (first.files, first.timelines)
         assert second.timelines_reused >= len(OWNERS)
-        checked = await check_in_shares(tasks := PickledTasks(cluster), target, find_backup(target, "second"))
+        checked = await check_in_subtasks(tasks := PickledTasks(cluster), target, find_backup(target, "second"))
         assert checked.ok and (checked.large_values, checked.files, len(tasks.names)) == (2, first.files, 6)
         seconds, limited = await cluster.timed(take(cluster, target, "slow", PickledTasks(cluster), bytes_per_s=1e5))
         assert seconds > 0.9 * limited.storage_bytes / 1e5, "the limit is for all shares together"
@@ -113,7 +113,7 @@ def test_a_lost_task_is_repeated_and_cannot_harm_the_backup_when_it_goes_on(
             files = {path: path.stat().st_mtime_ns for path in folder.rglob("*.arrow")}
             assert "its backup in" in str(await tasks.wake())
             assert {path: path.stat().st_mtime_ns for path in folder.rglob("*.arrow")} == files
-            assert (await check_in_shares(PickledTasks(cluster), target, find_backup(target, "one"))).ok
+            assert (await check_in_subtasks(PickledTasks(cluster), target, find_backup(target, "one"))).ok
 
     play(tmp_path / "cluster", steps)
 
@@ -181,12 +181,12 @@ def test_all_groups_are_compared_at_once_and_one_that_is_down_is_named(tmp_path:
         await cluster.table.put_many([(one, 1, b"x") for one in OWNERS])
         await cluster.agree()
         view, slow = cluster.store.view, VerifySettings(timelines_per_s=2.0)
-        each = await verify_in_shares(PickledTasks(cluster), view, settings=slow)
-        together = await verify_in_shares(PickledTasks(cluster), view, settings=replace(slow, limits_all_groups=True))
+        each = await verify_in_subtasks(PickledTasks(cluster), view, settings=slow)
+        together = await verify_in_subtasks(PickledTasks(cluster), view, settings=replace(slow, limits_all_groups=True))
         assert each.ok and together.ok and each.timelines == together.timelines == len(OWNERS)
         assert each.seconds < 0.7 * len(OWNERS) / 2 and together.seconds >= len(OWNERS) / 2
         with cluster.down("storage group 0", "gone"):
-            report = await verify_in_shares(PickledTasks(cluster), view)
+            report = await verify_in_subtasks(PickledTasks(cluster), view)
         assert not report.ok and {one.group for one in report.not_compared} == {0}
         assert (report.buckets_done, report.equal) == (128, len(cluster.split(OWNERS, "storage group 0")[0]))
 

@@ -1,7 +1,7 @@
-"""A run of the sink with a share for each cold group, side by side (`scripting/shares.py`).
+"""A run of the sink with a subtask for each cold group, side by side (`scripting/subtasks.py`).
 
-Files, fences and garbage belong to one cold group, and so do the blocks of each bucket. So a share is a run of its own
-(`script.py`) for the buckets of its cold group, with its own epoch and section of the record (`run_record.py`). One
+Files, fences and garbage belong to one cold group, and so do the blocks of each bucket. So a subtask is a run of its
+own (`script.py`) for the buckets of its cold group, with its own epoch and section of the record (`run_record.py`). One
 that is repeated is like a run after a crash. The run itself does what concerns all: it takes the record, claims the
 prefix of an object store, migrates chunks, and purges storage and cache nodes.
 
@@ -24,7 +24,7 @@ from ...infra.scripting.drive import drive
 from ...infra.scripting.effects import Script
 from ...infra.scripting.rate_limits import NO_LIMITS
 from ...infra.scripting.replicas import Query
-from ...infra.scripting.shares import ProgressSum, Runner, Share, Site
+from ...infra.scripting.subtasks import ProgressSum, Runner, Subtask, TaskContext
 from ...infra.scripting.view import View
 from ...model.messages import Ping, Pong
 from ...model.placement.bucket_set import BucketSet
@@ -34,7 +34,7 @@ from .erasure import purge_nodes
 from .object_calls import tokens_for
 from .report import MAX_ERRORS, SinkProgress, SinkReport
 from .run import ObjectStores, SinkRun, TableSink
-from .run_record import RunRecord, ShareEpoch
+from .run_record import RunRecord, SubtaskEpoch
 from .script import Sinker, close_run, new_run, take_epoch
 from .settings import SinkSettings
 from .turns import Cadence
@@ -51,7 +51,7 @@ class SinkWork(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Order:
-    """What each share is told; see `SinkRun`. `head`: the record. `elapsed_s`: since the run began."""
+    """What each subtask is told; see `SinkRun`. `head`: the record. `elapsed_s`: since the run began."""
 
     head: RunRecord
     tables: Sequence[TableSink]
@@ -72,7 +72,7 @@ def find_absent(view: View, settings: SinkSettings) -> Script[dict[int, str]]:
     return absent_storage_groups(view, groups, settings.call_timeout_s, settings.attempts * settings.back_off_s)
 
 
-async def sink_in_shares(
+async def sink_in_subtasks(
     runner: Runner,
     tables: Sequence[TableSink],
     *,
@@ -88,7 +88,7 @@ async def sink_in_shares(
     view, transport = runner.connection
     whole = new_run(view, tables, run, now_us, settings, work.erase_within_s, work.purge, absent)
     routing, limits = view.routing, whole.settings.limits
-    groups = _groups_with_shares(routing.topology)
+    groups = _groups_with_subtasks(routing.topology)
     with whole.until_fenced():
         if not await drive(whole.limited(take_epoch(whole, groups), limits), transport):
             return whole.report
@@ -100,22 +100,22 @@ async def sink_in_shares(
         progress_sum = ProgressSum(
             lambda done, rows, raw_bytes: progress(SinkProgress("", done, total, rows, raw_bytes))
         )
-        shares = [
-            Share(
+        subtasks = [
+            Subtask(
                 f"sink of cold group {group}",
-                partial(_sink_share, order, group, routing.buckets_of_cold_group(group).tolist()),
+                partial(_sink_subtask, order, group, routing.buckets_of_cold_group(group).tolist()),
                 routing.topology.cold_nodes(group),
-                on_progress=progress_sum.of_share(),
+                on_progress=progress_sum.of_subtask(),
             )
             for group in groups
         ]
-        outcomes = dict(zip(groups, await runner.outcomes(shares), strict=True))
+        outcomes = dict(zip(groups, await runner.outcomes(subtasks), strict=True))
         await drive(whole.limited(_conclude(whole, outcomes, work), limits), transport)
     whole.report.seconds = view.now() - whole.began_s
     return whole.report
 
 
-def _groups_with_shares(topology: Topology) -> list[int]:
+def _groups_with_subtasks(topology: Topology) -> list[int]:
     """Return the cold groups, or none if a run is not divided."""
     is_moving = topology.cold_rebalancing is not None and topology.cold_rebalancing.is_under_way
     groups = topology.used_cold_groups
@@ -123,7 +123,7 @@ def _groups_with_shares(topology: Topology) -> list[int]:
 
 
 def _prepare(run: SinkRun, groups: Sequence[int], work: SinkWork) -> Script[_Order]:
-    """Do what comes before the shares. Raises Fenced."""
+    """Do what comes before the subtasks. Raises Fenced."""
     if run.url_of(groups[0]):  # all are under one prefix, and claims that overlap would fail
         nodes = {node: group for group in groups for node in run.cold_nodes(group)}
         answering, _ = yield from Query(Ping(), Pong, run.settings.patience).ask_all(nodes)
@@ -145,16 +145,16 @@ def _prepare(run: SinkRun, groups: Sequence[int], work: SinkWork) -> Script[_Ord
     )
 
 
-async def _sink_share(order: _Order, group: int, buckets: Sequence[int], site: Site) -> SinkReport:
-    view, head, settings = site.view, order.head, order.settings
+async def _sink_subtask(order: _Order, group: int, buckets: Sequence[int], context: TaskContext) -> SinkReport:
+    view, head, settings = context.view, order.head, order.settings
     run = SinkRun(
         view,
         settings,
         head.run,
         order.tables,
         head.started_us,
-        view.now() - order.elapsed_s - site.delay_s,
-        ShareEpoch(view, settings, head, group, site.attempt),
+        view.now() - order.elapsed_s - context.delay_s,
+        SubtaskEpoch(view, settings, head, group, context.attempt),
         SinkReport(head.run),
         deepcopy(order.stores),
         collected_us=order.collected_us,
@@ -165,19 +165,19 @@ async def _sink_share(order: _Order, group: int, buckets: Sequence[int], site: S
         absent=order.absent,
         awaited=order.awaited,
     )
-    sinker = Sinker(run, lambda now: site.progress((now.buckets_done, now.rows, now.raw_bytes)))
-    limits = NO_LIMITS if settings.limits == NO_LIMITS else lambda: settings.limits.times(site.rate_fraction())
-    await drive(run.limited(sinker.execute(*order.work), limits), site.transport)
+    sinker = Sinker(run, lambda now: context.progress((now.buckets_done, now.rows, now.raw_bytes)))
+    limits = NO_LIMITS if settings.limits == NO_LIMITS else lambda: settings.limits.times(context.rate_fraction())
+    await drive(run.limited(sinker.execute(*order.work), limits), context.transport)
     return run.report
 
 
 def _conclude(run: SinkRun, outcomes: Mapping[int, SinkReport | Unavailable], work: SinkWork) -> Script[None]:
-    """Merge the reports of the shares, and do what comes after them. Raises Fenced."""
+    """Merge the reports of the subtasks, and do what comes after them. Raises Fenced."""
     reports = {}
     for group, outcome in outcomes.items():
         if isinstance(outcome, Unavailable):
             outcome = SinkReport(run.run, errors=[f"the share of cold group {group} has not ended: {outcome.message}"])
-        run.report.add_share(outcome)
+        run.report.add_subtask(outcome)
         reports[group] = outcome
     erasure = run.epoch.record.erasure
     if work.erase_within_s:
@@ -192,14 +192,14 @@ def _conclude(run: SinkRun, outcomes: Mapping[int, SinkReport | Unavailable], wo
     )
 
 
-def _merge_erasure(report: SinkReport, shares: Mapping[int, SinkReport], before: float) -> None:
-    """`before`: the time up to which all groups were erased earlier; a share that has stopped early reports none."""
-    erased = {group: share.erased_before or before for group, share in shares.items()}
+def _merge_erasure(report: SinkReport, subtasks: Mapping[int, SinkReport], before: float) -> None:
+    """`before`: the time up to which all groups were erased earlier; a subtask that has stopped early reports none."""
+    erased = {group: subtask.erased_before or before for group, subtask in subtasks.items()}
     report.erased_by_cold_group = {str(group): time_s for group, time_s in erased.items()}
     report.erased_before = min(erased.values())
-    report.erasure_overdue_s = max(share.erasure_overdue_s for share in shares.values())
+    report.erasure_overdue_s = max(subtask.erasure_overdue_s for subtask in subtasks.values())
     report.erasure_waits_for = [
         reason if reason.startswith(f"cold group {group} ") else f"cold group {group}: {reason}"
-        for group in sorted(shares, key=erased.__getitem__)
-        for reason in shares[group].erasure_waits_for
+        for group in sorted(subtasks, key=erased.__getitem__)
+        for reason in subtasks[group].erasure_waits_for
     ][:MAX_ERRORS]

@@ -1,4 +1,4 @@
-"""Reads and encodes a table for `timetier export`, in a share for each storage group (`scripting/shares.py`)."""
+"""Reads and encodes a table for `timetier export`, in a subtask for each storage group (`scripting/subtasks.py`)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ..cluster.access.datasets.access import RunOnLoop, TableAccess
 from ..cluster.access.datasets.dataset import DatasetColumns
 from ..cluster.access.datasets.whole_table import Selection, TableScan
 from ..cluster.base.support.headway import note_headway
-from ..cluster.infra.scripting.shares import ProgressSum, Runner, Share, Site
+from ..cluster.infra.scripting.subtasks import ProgressSum, Runner, Subtask, TaskContext
 from ..cluster.model.placement.bucket_set import BucketSet
 from ..cluster.model.placement.topology import TablePolicy
 from .export import FORMATS, Tally
@@ -32,7 +32,7 @@ class ExportOrder(NamedTuple):
 def exported_pieces(
     order: ExportOrder, runner: Runner, run: RunOnLoop, tally: Tally, progress: Callable[[int, int], None]
 ) -> Generator[bytes, None, None]:
-    """Yield the pieces of all shares as they come, and then add to `tally`. `run`: on the runner's event loop.
+    """Yield the pieces of all subtasks as they come, and then add to `tally`. `run`: on the runner's event loop.
 
     Raises Unavailable, Corrupt; TaskLost if a task is killed after its first piece.
     """
@@ -47,7 +47,7 @@ def exported_pieces(
 
 
 class _Export:
-    """The side of the event loop. A share waits until its last piece was taken."""
+    """The side of the event loop. A subtask waits until its last piece was taken."""
 
     def __init__(self, order: ExportOrder, runner: Runner, progress: Callable[[int, int], None]) -> None:
         self.tallies: list[Tally] = []
@@ -72,12 +72,12 @@ class _Export:
 
     async def _work(self) -> None:
         try:
-            self.tallies = await self._runner.results(self._shares())
+            self.tallies = await self._runner.results(self._subtasks())
         except Exception as error:
             self._error = error
         await self._pieces.put(None)
 
-    def _shares(self) -> list[Share[Tally]]:
+    def _subtasks(self) -> list[Subtask[Tally]]:
         assert self._runner.connection is not None, "an export reads a cluster"
         order, routing = self._order, self._runner.connection.view.routing
         total = routing.topology.buckets
@@ -90,24 +90,24 @@ class _Export:
                 if len(buckets := routing.buckets_of_storage_group(group))
             ]
         return [
-            Share(name, partial(_read, order, buckets), nodes, (), progress.of_share(), self._pieces.put)
+            Subtask(name, partial(_read, order, buckets), nodes, (), progress.of_subtask(), self._pieces.put)
             for name, buckets, nodes in parts
         ]
 
 
-async def _read(order: ExportOrder, buckets: Sequence[int], site: Site) -> Tally:
-    """A share: read some buckets, wherever they move meanwhile. The scan blocks, so it has a thread."""
-    calls, view, tally = _CallsFromThread(), site.view, Tally()
-    access = TableAccess(order.table, order.policy, view, site.transport, partial(list_timelines, view))
+async def _read(order: ExportOrder, buckets: Sequence[int], context: TaskContext) -> Tally:
+    """A subtask: read some buckets, wherever they move meanwhile. The scan blocks, so it has a thread."""
+    calls, view, tally = _CallsFromThread(), context.view, Tally()
+    access = TableAccess(order.table, order.policy, view, context.transport, partial(list_timelines, view))
     scan = TableScan(access, calls.run, DatasetColumns(order.policy, text=False, times=False))
     selection = order.selection._replace(only=BucketSet.of(buckets, view.routing.topology.buckets))
     loop = asyncio.get_running_loop()
 
     def progress(done: int, total: int) -> None:
-        loop.call_soon_threadsafe(site.progress, (done * len(buckets) // total,))
+        loop.call_soon_threadsafe(context.progress, (done * len(buckets) // total,))
 
     async def output(piece: bytes) -> None:
-        await site.output(piece)
+        await context.output(piece)
 
     def read() -> None:
         for piece in FORMATS[order.file_format].encode(tally.watch(scan.batches(selection, progress))):
