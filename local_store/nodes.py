@@ -31,7 +31,7 @@ _POLL_S = 0.002
 
 
 class _NodeTransport(DirectTransport):
-    """Hands the proofs of cached pages to the storage node on the same loop, without a socket.
+    """Hands the revalidations of cached pages to the storage node on the same loop, without a socket.
 
     That node answers them from memory and at once, so they need no time-out.
     """

@@ -32,9 +32,9 @@ class Write(Message):
     `guards`: int64 for each request, or b"" if all are -1. The request is FENCED if an entry after that version is a
     fence (`fences.py`), and STALE if the log can't tell.
 
-    `aliases`: for each request, or [] if all are b"": further ids of a request with a key, see `timelines/id_kinds.py`. The
-    receipt of any of its ids answers it, and its own receipt is found under all. It is KEY_REUSED if that receipt has
-    only the key of its tag.
+    `aliases`: for each request, or [] if all are b"": further ids of a request with a key, see `timelines/id_kinds.py`.
+    The receipt of any of its ids answers it, and its own receipt is found under all. It is KEY_REUSED if that receipt
+    has only the key of its tag.
 
     `units`: the tables for which the sender has converted times, each with its count per second. If a table has another
     unit, its requests are UNIT_CHANGED.
@@ -98,7 +98,7 @@ class ReadPages(Message):
     """Request for the newest items of each timeline older than `before` (an item key, exclusive; b"" = no bound).
 
     `own`: the store itself reads, not an application, so the read is not counted by age. `may_defer`: the reads have
-    different callers, so the node may respond right after its proof, with DEFERRED for those that take longer.
+    different callers, so the node may respond right after its revalidation, with DEFERRED for those that take longer.
     """
 
     epoch: int

@@ -25,7 +25,7 @@ _MAX_PAGE_BYTES = 4 << 20  # limit of a page in a response: a slow node has to s
 class ClientRead(ABC):
     """A kind is created as `Kind(message, cache, now, deadline)`, which raises InvalidRequest or TooLarge.
 
-    `lookup`: the cached pages that answer it, once they are proven. `outcomes`: by timeline, OK until it fails.
+    `lookup`: the cached pages that answer it, once they are revalidated. `outcomes`: by timeline, OK until it fails.
     `loaded`: the timelines whose pages have just come from the disk. `may_defer`: see `ReadPages`.
     """
 
@@ -40,7 +40,7 @@ class ClientRead(ABC):
         """Return the strong reads for timelines without a page: first for misses, then for pages that were outdated."""
 
     def next_reads(self) -> Collection[Read]:
-        """Return the reads that the answer still needs, after the proof and all earlier reads."""
+        """Return the reads that the answer still needs, after the revalidation and all earlier reads."""
         return ()
 
     @abstractmethod

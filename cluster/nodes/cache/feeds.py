@@ -1,14 +1,15 @@
 """One request for a feed: the newest items of many timelines, merged (*pure*).
 
 Cached pages usually answer it. For the other timelines the replicas merge their hot rows (`reader/pieces.py`), so most
-get a page without items, which only says where the timeline begins. All pages are proven. Those that may have further
-items in the result are extended by another piece, once.
+get a page without items, which only says where the timeline begins. All pages are revalidated. Those that may have
+further items in the result are extended by another piece, once.
 
-What is left takes strong reads, only as deep as the result needs: first a few items of each timeline without a proven
-page, from the storage tier only; then those that are still too short, doubling the depth each time. From the cold tier,
-the timelines with the newest blocks are read first, since their items may show that the others contribute nothing.
+What is left takes strong reads, only as deep as the result needs: first a few items of each timeline without a
+revalidated page, from the storage tier only; then those that are still too short, doubling the depth each time. From
+the cold tier, the timelines with the newest blocks are read first, since their items may show that the others
+contribute nothing.
 
-Each timeline's part is of one version that was proven after the request began, so it is linearizable by itself.
+Each timeline's part is of one version that was revalidated after the request began, so it is linearizable by itself.
 """
 
 from __future__ import annotations
@@ -53,10 +54,10 @@ class _Merged(NamedTuple):
 
 
 class FeedRead(ClientRead):
-    """How deep each timeline has to be read depends on the others, so all reads come after the proof, in rounds.
+    """How deep each timeline has to be read depends on the others, so all reads come after the revalidation, in rounds.
 
-    `fetched`: the indices of the timelines whose newest pieces have come. `longer`: proven pages that were extended, by
-    timeline, each with its successor. The caller takes both.
+    `fetched`: the indices of the timelines whose newest pieces have come. `longer`: revalidated pages that were
+    extended, by timeline, each with its successor. The caller takes both.
     """
 
     def __init__(self, message: ReadFeed, cache: PageCache, now: float, deadline: float) -> None:
@@ -90,11 +91,11 @@ class FeedRead(ClientRead):
     # ------------------------------------------------------------ pieces
 
     def first_pieces(self, indices: list[int]) -> PieceQuery:
-        """Return the query for timelines without a page. It comes before the proof."""
+        """Return the query for timelines without a page. It comes before the revalidation."""
         return self._query({(self.timelines[index], b""): index for index in indices})
 
     def next_pieces(self) -> PieceQuery | None:
-        """Return the query for proven pages that are too short, if pieces may extend any."""
+        """Return the query for revalidated pages that are too short, if pieces may extend any."""
         self._take_round()
         if self._unread or not (short := self._merge()) or self._held_bytes >= _PARTS_BYTES:
             return None
@@ -131,7 +132,7 @@ class FeedRead(ClientRead):
             self.lookup.rest = [index for index in self.lookup.rest if self._pages[index] is NO_PAGE]
 
     def _extend(self, index: int, piece: CachedPage) -> None:
-        """Add a piece to a proven page. One of that version and horizon needs no proof of its own."""
+        """Add a piece to a revalidated page. One of that version and horizon needs no revalidation of its own."""
         page = self._pages[index]
         if piece.low == piece.high:  # blocks begin right there
             self._hot.add(index)

@@ -51,15 +51,15 @@ class Lookup(ABC):
         self.rest = rest
 
     def covered(self) -> list[CachedPage]:
-        """Return the pages to prove, each once."""
+        """Return the pages to revalidate, each once."""
         pages = dict.fromkeys(self.pages)
         if self.rest:
             pages.pop(NO_PAGE, None)
         return list(pages)
 
-    def drop(self, unproven: Iterable[CachedPage]) -> int:
+    def drop(self, unconfirmed: Iterable[CachedPage]) -> int:
         """Move the reads of these pages to `rest`, and return their number."""
-        outdated = set(unproven)
+        outdated = set(unconfirmed)
         if not outdated:
             return 0
         before = len(self.rest)
@@ -87,9 +87,9 @@ class ItemLookup(Lookup):
             self.pages[index], self.places[index] = page, place
         return not rest
 
-    def drop(self, unproven: Iterable[CachedPage]) -> int:
+    def drop(self, unconfirmed: Iterable[CachedPage]) -> int:
         before = len(self.rest)
-        dropped = super().drop(unproven)
+        dropped = super().drop(unconfirmed)
         for index in self.rest[before:]:
             self.places[index] = -1
         return dropped
@@ -142,8 +142,8 @@ class PageLookup(Lookup):
         if len(self.rest) == outcomes.count(DEFERRED) and not any(self._before):
             columns = newest_columns(self.pages, self._limits, max_bytes, MAX_ANSWER_BYTES)
             if columns is not None:
-                proven, more, packed = columns
-                return Pages(bytes(outcomes), proven, more, raw(packed))
+                revalidated, more, packed = columns
+                return Pages(bytes(outcomes), revalidated, more, raw(packed))
         slices: list[PageSlice] = []
         versions: list[int] = []
         for index, (page, bound, limit) in enumerate(zip(self.pages, self._before, self._limits, strict=True)):

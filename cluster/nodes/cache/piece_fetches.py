@@ -1,7 +1,7 @@
 """Fetches pieces for the feeds of a cache node (`reader/pieces.py`), and puts them into its cache.
 
 A feed that needs a piece which is being fetched waits for that fetch. This is safe although the fetch is older than the
-feed, since a piece proves nothing: each feed has its pages proven afterwards.
+feed, since a piece proves nothing: each feed has its pages revalidated afterwards.
 
 Pieces count towards the node's limit of unsent responses, from their request until their feed is answered. A feed that
 gets none, for whatever reason, takes strong reads instead.
@@ -89,14 +89,14 @@ class PieceFetches:
         return not self._is_stopped
 
     def next_query(self, feed: FeedRead) -> PieceQuery | None:
-        """Keep what a feed has gained since its proof began. Return the query that extends its pages, if any."""
+        """Keep what a feed has gained since its revalidation began. Return the query that extends its pages, if any."""
         reader, pages = self._reader, feed.lookup.pages
         if feed.fetched:
-            proven = [index for index in feed.fetched if pages[index] is not NO_PAGE]
+            revalidated = [index for index in feed.fetched if pages[index] is not NO_PAGE]
             feed.fetched.clear()
-            reader.counters.add("hits", -len(proven))  # as which the proof has just counted them
-            reader.counters.add("misses", len(proven))
-            for index in proven if reader.disk is not None else ():
+            reader.counters.add("hits", -len(revalidated))  # as which the revalidation has just counted them
+            reader.counters.add("misses", len(revalidated))
+            for index in revalidated if reader.disk is not None else ():
                 reader.store(feed.timelines[index], pages[index], feed.began)
         while feed.longer:
             reader.cache_longer(*feed.longer.pop(), feed.began)
@@ -163,7 +163,7 @@ class PieceFetches:
         newest = {timeline: page for (timeline, bound), page in found.items() if not bound}
         cache.add_loaded(newest)
         self._end(fetch, found)
-        cache.end_loading(newest)  # while the replicas work on the proof
+        cache.end_loading(newest)  # while the replicas work on the revalidation
         self._start_queued()
 
     def _end(self, fetch: _Fetch, found: Found) -> None:

@@ -1,6 +1,6 @@
 """Merging of reads: those that arrive while a batch is in progress form the next batch.
 
-Cache hits take a lighter lane; `proof_lane.py` says why.
+Cache hits take a lighter lane; `revalidation_lane.py` says why.
 """
 
 from __future__ import annotations

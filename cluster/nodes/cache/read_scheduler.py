@@ -1,4 +1,4 @@
-"""Schedules the reads that no proven page answers, from their arrival until they are answered.
+"""Schedules the reads that no revalidated page answers, from their arrival until they are answered.
 
 Changed pages get their deltas through the fast lane; missing ones go through the fill lane, which fetches pages. Reads
 that need more than one round trip (a crashed replica, an open entry, cold blocks) continue as separate jobs, a bounded

@@ -1,7 +1,7 @@
 """Keeps timelines out of a cache node while a repair replaces their items.
 
-A repair keeps the version, so a page of the wrong replica would pass each proof. The bar begins before the repair, and
-outlasts the reads in progress, the copy of a large timeline, and a command that is interrupted.
+A repair keeps the version, so a page of the wrong replica would pass each revalidation. The bar begins before the
+repair, and outlasts the reads in progress, the copy of a large timeline, and a command that is interrupted.
 """
 
 from __future__ import annotations

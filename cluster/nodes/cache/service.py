@@ -1,8 +1,8 @@
 """The memory tier's node: serves strongly consistent reads of one storage group, merged into batches.
 
-Reads that a cached page covers are answered from it once the page is proven current: one proof at a time, for
-all reads that arrived meanwhile. The others take a strong read (`read_scheduler.py`) beside the proof. A node with a
-budget of 0 caches no pages and serves the same reads; so do storage nodes while no cache node is available.
+Reads that a cached page covers are answered from it once the page is revalidated: one revalidation at a time, for
+all reads that arrived meanwhile. The others take a strong read (`read_scheduler.py`) beside the revalidation. A node
+with a budget of 0 caches no pages and serves the same reads; so do storage nodes while no cache node is available.
 """
 
 from __future__ import annotations
@@ -59,7 +59,6 @@ from .lookups import Lookup
 from .pages.page import CachedPage
 from .pages.page_cache import PageCache
 from .piece_fetches import PieceFetches
-from .proof_lane import OnProofDone, ProofLane, Unproven
 from .read_lanes import ReadLimits
 from .read_scheduler import ReadScheduler
 from .read_stats import ReadStats
@@ -67,13 +66,14 @@ from .reader.requests import Read
 from .reader.settings import ReaderSettings
 from .reader.strong_reader import StrongReader
 from .repaired_timelines import RepairedTimelines
+from .revalidation_lane import OnRevalidationDone, RevalidationLane, Unconfirmed
 from .shared_block_reads import SharedBlockReads
 from .spans import SpanRead, SpansRead
 
 _log = logging.getLogger(__name__)
 
 MAX_TIMEOUT_S = 60.0
-_MAX_PROOFS = 16
+_MAX_REVALIDATIONS = 16
 _KINDS: dict[type[Message], Callable[[Any, PageCache, float, float], ClientRead]] = {
     ReadItems: ItemsRead,
     ReadPages: PagesRead,
@@ -146,9 +146,9 @@ class CacheService:
             accept=self._reader.prefetcher.accept,
         )
         self._max_queued_requests = max_queued_requests
-        self._proving = 0  # reads that wait for the disk, or for a proof
+        self._revalidating = 0  # reads that wait for the disk, or for a revalidation
         self._serving = True
-        self._proofs = self._proof_lane()
+        self._revalidations = self._revalidation_lane()
         self._scheduler = ReadScheduler(
             name, self._reader, self._transport, self._timer, self._limits, max_queued_bytes, clock, self._update_gauges
         )
@@ -157,12 +157,12 @@ class CacheService:
     def _policy(self, table: str) -> TablePolicy | None:
         return self._topology.policy(table)
 
-    def _proof_lane(self) -> ProofLane:
-        return ProofLane(
-            self._begin_proof,
+    def _revalidation_lane(self) -> RevalidationLane:
+        return RevalidationLane(
+            self._begin_revalidation,
             parallel=1,
             batch_pages=self._limits.batch_reads,
-            max_batches=_MAX_PROOFS,
+            max_batches=_MAX_REVALIDATIONS,
             stall_s=self._limits.stall_s,
         )
 
@@ -203,7 +203,7 @@ class CacheService:
                 timelines = list(filterfalse(self._cache.is_barred, timelines))
             if absent := dict.fromkeys(filterfalse(self._cache.pages.__contains__, timelines)):
                 self._require_room(count := checked_count(timelines))
-                self._proving += count
+                self._revalidating += count
                 self._disk.load(absent, partial(self._read_loaded, message, count, deadline, reply))
                 return True
         self._read(kind(message, self._cache, now, deadline), deadline, reply)
@@ -239,7 +239,7 @@ class CacheService:
         """Cancel all reads; their callers get Unavailable."""
         self._serving = False
         self._scheduler.refuse()
-        self._proofs.stop()
+        self._revalidations.stop()
         self._pieces.stop()
         self._scheduler.stop()
         self._speeds.stop()
@@ -254,14 +254,14 @@ class CacheService:
         gauges["entries"] = len(self._cache)
         gauges["block_bytes"] = self._blocks.nbytes
         gauges["evictions"] = self._cache.evictions
-        gauges["queue"] = self._proving + self._pieces.waiting + self._scheduler.open
+        gauges["queue"] = self._revalidating + self._pieces.waiting + self._scheduler.open
         gauges["answer_bytes"] = self._scheduler.answer_bytes
 
     # ------------------------------------------------------------ requests
 
     def _read_loaded(self, message: Message, count: int, deadline: float, reply: Reply, found: Loaded) -> None:
         """Go on with a message of `count` reads, for which the disk had these pages."""
-        self._proving -= count
+        self._revalidating -= count
         cache, applied = self._cache, self._reader.horizons.applied
         loaded = {timeline: applied(timeline, page) for timeline, page in found.items()}
         cache.add_loaded(loaded)
@@ -288,15 +288,15 @@ class CacheService:
             self._read_found(request, deadline, reply)
 
     def _read_found(self, request: ClientRead, deadline: float, reply: Reply) -> None:
-        """Prove the pages of a request, read the rest and those that are not proven, and reply."""
+        """Revalidate the pages of a request, read the rest and those that are not revalidated, and reply."""
         lookup, scheduler, wanted = request.lookup, self._scheduler, still_wanted(reply)
         may_defer = request.may_defer and _has_only_stragglers(lookup)
         missing = 0 if may_defer else len(lookup.rest)
         go_on = partial(self._go_on, request, deadline, reply, wanted)
-        early = self._reads_of(request, lookup.rest) if missing else ()  # misses share the proof's round trip
+        early = self._reads_of(request, lookup.rest) if missing else ()  # misses share the revalidation's round trip
         ticket = scheduler.open_ticket(early, deadline, reply, go_on, wanted) if early else None
 
-        def proven() -> None:
+        def revalidated() -> None:
             if may_defer and _has_only_stragglers(lookup):
                 self._defer_rest(request)
                 go_on()
@@ -307,7 +307,7 @@ class CacheService:
             else:
                 scheduler.read_all(late, deadline, reply, go_on, wanted)
 
-        self._prove(request, reply, proven, len(lookup.pages) - len(early))
+        self._revalidate(request, reply, revalidated, len(lookup.pages) - len(early))
 
     def _defer_rest(self, request: ClientRead) -> None:
         for index in request.lookup.rest:
@@ -357,7 +357,7 @@ class CacheService:
     def _require_room(self, count: int) -> None:
         if not self._serving:
             raise Unavailable(f"{self.name} is stopping")
-        unanswered = self._proving + self._pieces.waiting + self._scheduler.open
+        unanswered = self._revalidating + self._pieces.waiting + self._scheduler.open
         if unanswered + count > self._max_queued_requests:
             self.counters.add("refused", count)
             raise overloaded(
@@ -365,32 +365,36 @@ class CacheService:
                 f"{self._max_queued_requests}"
             )
 
-    def _prove(self, request: ClientRead, reply: Reply, then: Callable[[], None], count: int) -> None:
-        """Prove the pages that cover reads of a message, then call `then`. `count`: the reads that wait for it."""
+    def _revalidate(self, request: ClientRead, reply: Reply, then: Callable[[], None], count: int) -> None:
+        """Revalidate the pages that cover reads of a message, then call `then`. `count`: the reads that wait for it."""
         lookup = request.lookup
         if len(lookup.pages) == len(lookup.rest):
             then()
             return
-        self._proving += count
-        self._proofs.prove(lookup.covered(), partial(self._on_proof, request, reply, then, count, True))
+        self._revalidating += count
+        self._revalidations.revalidate(
+            lookup.covered(), partial(self._on_revalidation, request, reply, then, count, True)
+        )
 
-    def _on_proof(
+    def _on_revalidation(
         self,
         request: ClientRead,
         reply: Reply,
         then: Callable[[], None],
         count: int,
         is_first: bool,
-        unproven: Unproven,
+        unconfirmed: Unconfirmed,
     ) -> None:
         lookup, totals = request.lookup, self.counters.totals
-        if unproven:
-            again = self._replace_pages(request, unproven, is_first)
-            lookup.drop(unproven)
+        if unconfirmed:
+            again = self._replace_pages(request, unconfirmed, is_first)
+            lookup.drop(unconfirmed)
             if again:
-                self._proofs.prove(again, partial(self._on_proof, request, reply, then, count, False))
+                self._revalidations.revalidate(
+                    again, partial(self._on_revalidation, request, reply, then, count, False)
+                )
                 return
-        self._proving -= count
+        self._revalidating -= count
         totals["hits"] += len(lookup.pages) - len(lookup.rest)
         if request.loaded:
             missed = {request.timelines[index] for index in lookup.rest}
@@ -400,11 +404,14 @@ class CacheService:
         except Exception as error:
             reply(error)
 
-    def _replace_pages(self, request: ClientRead, unproven: Unproven, by_horizons: bool) -> list[CachedPage]:
-        """Put later pages in the place of unproven ones. Return those of a later horizon, which need another proof."""
+    def _replace_pages(self, request: ClientRead, unconfirmed: Unconfirmed, by_horizons: bool) -> list[CachedPage]:
+        """Put later pages in the place of unconfirmed ones.
+
+        Return those of a later horizon, which need another revalidation.
+        """
         cut: dict[CachedPage, CachedPage] = {}
-        for index, page in [(index, page) for index, page in enumerate(request.lookup.pages) if page in unproven]:
-            if (later := unproven[page]) is not None:
+        for index, page in [(index, page) for index, page in enumerate(request.lookup.pages) if page in unconfirmed]:
+            if (later := unconfirmed[page]) is not None:
                 request.lookup.replace(index, later)
             elif by_horizons:
                 timeline = request.timelines[index]
@@ -415,8 +422,8 @@ class CacheService:
                         self._cache.put(timeline, later)
         return list(cut.values())
 
-    def _begin_proof(self, pages: list[CachedPage], on_done: OnProofDone) -> ScriptRun[list[int]]:
-        """Start a proof that pages are current, and report those for which it failed."""
+    def _begin_revalidation(self, pages: list[CachedPage], on_done: OnRevalidationDone) -> ScriptRun[list[int]]:
+        """Start a revalidation that pages are current, and report those for which it failed."""
         later: dict[CachedPage, CachedPage] = {}
 
         def done(running: ScriptRun[list[int]]) -> None:
@@ -430,7 +437,7 @@ class CacheService:
                 self._scheduler.probe()
             on_done({pages[index]: later.get(pages[index]) for index in indices} if indices else {})
 
-        running = ScriptRun(self._reader.prove(pages, self.group, later), self._liveness, done, None, self._timer)
+        running = ScriptRun(self._reader.revalidate(pages, self.group, later), self._liveness, done, None, self._timer)
         running.start()
         return running
 

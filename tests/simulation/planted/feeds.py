@@ -10,7 +10,7 @@ BUGS = [
         "a piece is of one replica, so it is part of a feed only if a majority has confirmed its version",
         [
             Edit(
-                "CacheService._prove",
+                "CacheService._revalidate",
                 "lookup.covered()",
                 "[page for page in lookup.covered() if type(request) is not FeedRead "
                 "or lookup.pages.index(page) not in request.fetched] or lookup.covered()[-1:]",
@@ -28,7 +28,7 @@ BUGS = [
                 "page = self._pages[index]; piece.version = page.version",
             )
         ],
-        schedule="test_a_piece_of_a_later_version_is_not_joined_to_a_proven_page",
+        schedule="test_a_piece_of_a_later_version_is_not_joined_to_a_revalidated_page",
     ),
     Bug(
         "a piece forgets the blocks",

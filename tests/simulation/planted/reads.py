@@ -246,11 +246,11 @@ BUGS = [
         [Edit("ShortTimelines._not_as_stored", "is_other[at] = True", "pass")],
         plans="scans",
     ),
-    # ---- the disk cache, changes in proofs, and deferred reads
+    # ---- the disk cache, changes in revalidations, and deferred reads
     Bug(
         "page from the disk not proven",
         "a record may be stale",
-        [Edit("CacheService._prove", "== len(lookup.rest)", "== len(lookup.rest) or request.loaded")],
+        [Edit("CacheService._revalidate", "== len(lookup.rest)", "== len(lookup.rest) or request.loaded")],
         plans="disk caches",
     ),
     Bug(

@@ -1,7 +1,7 @@
 """Keeps newest pages on an SSD, so that a miss of the memory is one `pread`, and no read of the storage tier.
 
 **Nothing here is trusted.** A record has a checksum and its timeline's key, so the index is only a hint. A page from
-the disk is proven by a majority like any other, after the read has arrived. Whatever goes wrong makes a miss.
+the disk is revalidated by a majority like any other, after the read has arrived. Whatever goes wrong makes a miss.
 
 **Segments.** Records are appended to a log, which is cut into files of equal size. The oldest goes when the budget or
 the disk is full, or when it is old.

@@ -1,6 +1,6 @@
 """Heads: pages without items, which only say that a timeline has nothing from some key on (*pure*).
 
-That is all that a feed has to know of most of its timelines. A head is proven, updated and evicted like any page.
+That is all that a feed has to know of most of its timelines. A head is revalidated, updated and evicted like any page.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The latest retention horizon of each table in each bucket, with the horizon hashes that vouch for it (*pure*).
 
-A horizon that moves changes the replicas' hashes, so no cached page can be proven any more, but it changes no version.
-The hashes in a label say only that there was no later horizon *for that table and bucket*. So what one strong read has
-learnt holds for all pages there: they are cut by the horizon, get its hashes, and can be proven again.
+A horizon that moves changes the replicas' hashes, so no cached page can be revalidated any more, but it changes no
+version. The hashes in a label say only that there was no later horizon *for that table and bucket*. So what one strong
+read has learnt holds for all pages there: they are cut by the horizon, get its hashes, and can be revalidated again.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class KnownHorizons:
         known = self._known.get(timeline[: 5 + timeline[4]])
         if known is None or known.hashes == page.label[ALL_HORIZON_HASHES] or known.horizon < page.horizon:
             return page
-        # A copy even if nothing expires: a proof that is under way has asked by the old label.
+        # A copy even if nothing expires: a revalidation that is under way has asked by the old label.
         cut = page.expire(known.horizon)
         cut = CachedPage(cut.version, cut.low, cut.high, cut.horizon, cut.keys, cut.packed, cut.starts)
         cut.label = page.label[: ALL_HORIZON_HASHES.start] + known.hashes + page.label[ALL_HORIZON_HASHES.stop :]

@@ -12,7 +12,7 @@ cdef Py_ssize_t _WORDS
 cpdef list questions(pages, bytes voters, int replicas)
 
 @cython.locals(labels=Labels, horizon_hash=int64_t, others=set, replica=int, asked=Py_ssize_t, index=Py_ssize_t, at=Py_ssize_t)
-cpdef list unproven(pages, bytes voters, votes)
+cpdef list unconfirmed(pages, bytes voters, votes)
 
 @cython.locals(page=CachedPage)
 cdef _words_of(pages)

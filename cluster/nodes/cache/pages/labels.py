@@ -63,7 +63,7 @@ def questions(pages: Sequence[CachedPage], voters: bytes, replicas: int) -> list
     return found
 
 
-def unproven(pages: Sequence[CachedPage], voters: bytes, votes: Sequence[Vote | None]) -> list[int]:
+def unconfirmed(pages: Sequence[CachedPage], voters: bytes, votes: Sequence[Vote | None]) -> list[int]:
     """Return the indices of the pages that not all of their voters confirmed.
 
     `votes`: by replica, None without a valid response.

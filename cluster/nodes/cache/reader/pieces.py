@@ -1,8 +1,9 @@
 """Reads pieces of many timelines for a feed: one message to each replica, which merges its share (*pure*).
 
-**Nothing here is proven.** A piece is a page that is complete at some chosen version, like one from the disk cache.
-Most have no items: such a *head* only says below which key its timeline begins. The caller has newest pieces proven,
-and takes a further one only if it has the version and the horizon of a proven page. Whatever goes wrong makes a miss.
+**Nothing here is revalidated.** A piece is a page that is complete at some chosen version, like one from the disk
+cache. Most have no items: such a *head* only says below which key its timeline begins. The caller has newest pieces
+revalidated, and takes a further one only if it has the version and the horizon of a revalidated page. Whatever goes
+wrong makes a miss.
 """
 
 from __future__ import annotations
@@ -60,7 +61,9 @@ class PieceReader:
         self._counters = counters
 
     def read(self, query: PieceQuery, left_s: float, *, will_stay: bool) -> Script[dict[Place, CachedPage]]:
-        """Return the pieces that were found. Newest ones have labels, and the replicas are ready for their proof.
+        """Return the pieces that were found.
+
+        Newest ones have labels, and the replicas are ready for their revalidation.
 
         `will_stay`: they are likely to stay cached, so the last replica has to be ready too (`standby_replicas.py`).
         """

@@ -1,8 +1,8 @@
-"""Keeps the replica that a page's proofs leave out ready to step in (*pure*).
+"""Keeps the replica that a page's revalidations leave out ready to step in (*pure*).
 
-A proof finds a version only in a replica's version cache. The third replica is never asked about a page, so it may
-lack the entry, and when another one fails, the page needs a strong read first. So it is asked for the versions of the
-pages that are likely to stay cached, in batches that no read waits for. Its answers are not used.
+A revalidation finds a version only in a replica's version cache. The third replica is never asked about a page, so it
+may lack the entry, and when another one fails, the page needs a strong read first. So it is asked for the versions of
+the pages that are likely to stay cached, in batches that no read waits for. Its answers are not used.
 """
 
 from __future__ import annotations

@@ -59,7 +59,7 @@ from .block_prefetch import BlockPrefetcher
 from .block_reader import BlockReader
 from .merged_range import StartOver
 from .newest_rows import MIN_LOOK_UPS, NodeBatch, add_to_batches
-from .page_proofs import PageProver
+from .page_revalidation import PageRevalidator
 from .pieces import PieceReader
 from .read_timeouts import ReadTimeouts
 from .requests import (
@@ -125,7 +125,7 @@ class StrongReader:
         self._settling: set[bytes] = set()
         self._incarnations = Incarnations()
         self.timeouts = ReadTimeouts(self.settings, self.suspicion, clock)
-        self._prover = PageProver(self.suspicion, self._incarnations, self.counters, self.timeouts)
+        self._revalidator = PageRevalidator(self.suspicion, self._incarnations, self.counters, self.timeouts)
         self._standby = StandbyReplicas(cache, self._planner, self.suspicion, self.settings.work_timeout_s)
         self.pieces = PieceReader(self._planner, self.suspicion, self.timeouts, self.counters)
         self._block_reader = BlockReader(
@@ -154,7 +154,7 @@ class StrongReader:
             return False
         return read.is_covered_by(page)
 
-    def prove(
+    def revalidate(
         self, pages: Sequence[CachedPage], group: int, later: dict[CachedPage, CachedPage] | None = None
     ) -> Script[list[int]]:
         """Check whether pages of a storage group are current; return the indices of those that can't be proven so.
@@ -163,11 +163,11 @@ class StrongReader:
         pages, the page that is proven in their place.
         """
         if group >= self._routing.topology.storage_groups:  # it was removed
-            return _prove_none(pages)
+            return _revalidate_none(pages)
         on_later = None
         if later is not None:
             on_later = partial(self._cache_later, later, self._clock())
-        return self._prover.prove(pages, self._routing.storage_nodes(group), on_later)
+        return self._revalidator.revalidate(pages, self._routing.storage_nodes(group), on_later)
 
     def _cache_later(
         self, later: dict[CachedPage, CachedPage], began: float, timeline: bytes, old: CachedPage, page: CachedPage
@@ -700,7 +700,7 @@ def _lies_below(read: Read, page: CachedPage) -> bool:
     return b"" < read.key < page.low and not read.oldest
 
 
-def _prove_none(pages: Sequence[CachedPage]) -> Script[list[int]]:
+def _revalidate_none(pages: Sequence[CachedPage]) -> Script[list[int]]:
     yield Sleep(0)
     return list(range(len(pages)))
 

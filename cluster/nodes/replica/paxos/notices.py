@@ -8,7 +8,7 @@ to its peer, and is dropped if an `Accept` of the following entry implies the sa
 * after `chosen_delay_s` otherwise.
 
 Strong reads need no notice of a small entry that a timeline's first replica has got chosen: they ask that replica for
-data, and a proof accepts such an entry while it is open (`recent_entries.py`). Everybody else needs it: watches,
+data, and a revalidation accepts such an entry while it is open (`recent_entries.py`). Everybody else needs it: watches,
 consumers, listings and jobs. So each batch says whether its sender is *patient*, and a replica that gets such work says
 at once that it no longer is.
 """

@@ -243,7 +243,7 @@ MAX_ANSWER_BYTES = 16 << 20  # for one timeline; twice as much for a whole messa
 ROWS_AT_ONCE = 128
 _FIRST_ROWS = 16
 RECORDS_BY_KEY = 4
-MAX_CHANGED_PAGES, MAX_CHANGED_ENTRIES = 64, 8  # in the answer to a proof, and for each of these
+MAX_CHANGED_PAGES, MAX_CHANGED_ENTRIES = 64, 8  # in the answer to a revalidation, and for each of these
 MAX_DELTA_ITEMS = 2_000
 CHOSEN_PER_ANSWER = 500  # a millisecond, which clients wait for
 

@@ -1,6 +1,6 @@
-"""The small entries that a replica has accepted last, in memory, for the answers to proofs (*pure*).
+"""The small entries that a replica has accepted last, in memory, for the answers to revalidations (*pure*).
 
-Most pages that a proof can't confirm lack one or two items. With those in the answer, they need no strong read.
+Most pages that a revalidation can't confirm lack one or two items. With those in the answer, they need no strong read.
 
 What is here for an entry is what the log has for it, unless a state has replaced that (see `Timeline.floor`): another
 value for the same entry takes its place, and all is dropped when buckets move.

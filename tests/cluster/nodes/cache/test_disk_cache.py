@@ -202,7 +202,7 @@ def test_a_hot_page_that_keeps_changing_does_not_push_the_others_from_the_disk(t
     play(tmp_path, steps, memory=20_000)
 
 
-def test_a_store_that_fits_memory_writes_no_file_and_a_proof_brings_new_items(tmp_path: Path) -> None:
+def test_a_store_that_fits_memory_writes_no_file_and_a_revalidation_brings_new_items(tmp_path: Path) -> None:
     async def steps(world: World) -> None:
         await world.warm()
         before = world.totals["batch_items"]

@@ -203,7 +203,7 @@ def test_the_head_of_a_replica_that_lags_is_not_believed(tmp_path: Path) -> None
 
 
 @pytest.mark.medium
-def test_a_piece_of_a_later_version_is_not_joined_to_a_proven_page(tmp_path: Path) -> None:
+def test_a_piece_of_a_later_version_is_not_joined_to_a_revalidated_page(tmp_path: Path) -> None:
     async def main() -> None:
         async with ThreeTiers(tmp_path) as tiers:
             table, network, node = tiers.table, tiers.storage.network, first_replica(tiers, b"a")

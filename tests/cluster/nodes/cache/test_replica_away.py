@@ -15,7 +15,7 @@ OWNERS = [f"owner-{number}" for number in range(30)]
 
 @pytest.mark.long
 @pytest.mark.parametrize("has_horizons", [False, True])
-def test_the_remaining_replicas_prove_all_pages_without_a_strong_read(tmp_path: Path, has_horizons: bool) -> None:
+def test_the_remaining_replicas_revalidate_all_pages_without_a_strong_read(tmp_path: Path, has_horizons: bool) -> None:
     async def main() -> None:
         async with ThreeTiers(tmp_path) as tiers:
             await tiers.table.put_many([(owner, at, b"v") for owner in OWNERS for at in (1, NOW_US)])

@@ -143,7 +143,7 @@ def test_reads_that_arrive_while_a_batch_is_in_flight_form_the_next_one() -> Non
     virtual_time.run(main())
 
 
-def test_a_miss_is_read_beside_the_proof_of_the_other_pages() -> None:
+def test_a_miss_is_read_beside_the_revalidation_of_the_other_pages() -> None:
     async def main() -> None:
         node = Node()
         other = key_of("bob")
@@ -161,7 +161,7 @@ def test_a_miss_is_read_beside_the_proof_of_the_other_pages() -> None:
     virtual_time.run(main())
 
 
-def test_a_page_is_not_served_without_its_proof_when_the_time_of_a_miss_beside_it_ends() -> None:
+def test_a_page_is_not_served_without_its_revalidation_when_the_time_of_a_miss_beside_it_ends() -> None:
     async def main() -> None:
         node = Node()
         await node.pages(T)

@@ -40,7 +40,7 @@ def test_thousands_of_single_reads_at_once_take_as_long_as_the_work_takes(times:
 
 @pytest.mark.parametrize("times", [1, 20, 100])
 @pytest.mark.medium
-def test_hot_pages_of_many_timelines_are_proven_however_slow_the_nodes_are(times: float) -> None:
+def test_hot_pages_of_many_timelines_are_revalidated_however_slow_the_nodes_are(times: float) -> None:
     tier, timelines = tier_with(2_000, times)
     messages = [
         ReadPages(1, part, [b""] * len(part), pack_u32([20] * len(part)), TIMEOUT_MS) for part in parts(timelines)

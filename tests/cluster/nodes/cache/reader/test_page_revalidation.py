@@ -1,4 +1,4 @@
-"""Proof that pages in memory are current, against the model of replicas that `storage_model.py` has."""
+"""Revalidation that pages in memory are current, against the model of replicas that `storage_model.py` has."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from timetier.cluster.nodes.cache.lookups import ItemLookup, PageLookup
 from timetier.cluster.nodes.cache.pages.page import CachedPage
 from timetier.cluster.nodes.cache.pages.page_cache import PageCache
 from timetier.cluster.nodes.cache.pages.page_columns import NO_PAGE
-from timetier.cluster.nodes.cache.proof_lane import OnProofDone, ProofLane
 from timetier.cluster.nodes.cache.reader.requests import PageAnswer
+from timetier.cluster.nodes.cache.revalidation_lane import OnRevalidationDone, RevalidationLane
 
 
 def page_of(bench: ModelReader, timeline: bytes = T) -> CachedPage:
@@ -30,65 +30,65 @@ def page_of(bench: ModelReader, timeline: bytes = T) -> CachedPage:
     return page
 
 
-def unproven(bench: ModelReader, *pages: CachedPage) -> list[int]:
-    left: list[int] = bench.world.drive(bench.reader.prove(pages, 0))
+def unconfirmed(bench: ModelReader, *pages: CachedPage) -> list[int]:
+    left: list[int] = bench.world.drive(bench.reader.revalidate(pages, 0))
     return left
 
 
-def test_a_current_page_is_proven_by_one_question_to_each_of_two_replicas() -> None:
+def test_a_current_page_is_revalidated_by_one_question_to_each_of_two_replicas() -> None:
     bench = ModelReader()
     bench.world.put(T, 1)
     page = page_of(bench)
     bench.sent(AskSame)
-    assert unproven(bench, page) == []
+    assert unconfirmed(bench, page) == []
     first, second, _ = bench.order()
     assert sorted(bench.sent(AskSame)) == sorted([f"storage-0-{first}", f"storage-0-{second}"])
 
 
-def test_a_page_is_not_proven_once_anything_was_chosen_or_accepted_after_it() -> None:
+def test_a_page_is_not_revalidated_once_anything_was_chosen_or_accepted_after_it() -> None:
     bench = ModelReader()
     bench.world.put(T, 1)
     page = page_of(bench)
     bench.world.accept(bench.order()[1], T, 2, (7, (0, 1, 1)), [])
-    assert unproven(bench, page) == [0], "somebody has accepted another entry, and a majority might"
+    assert unconfirmed(bench, page) == [0], "somebody has accepted another entry, and a majority might"
     bench.world.accept(bench.order()[2], T, 2, (7, (0, 1, 1)), [])
-    assert unproven(bench, page) == [0]
+    assert unconfirmed(bench, page) == [0]
     page = page_of(bench)
     assert page.version == 2
     for number in range(3):
         bench.world.learn(number, T)
-    assert unproven(bench, page) == []
+    assert unconfirmed(bench, page) == []
 
 
 @pytest.mark.parametrize("state", [DEAD, PAUSED])
 @pytest.mark.parametrize("position", [0, 1, 2])
-def test_with_one_replica_away_pages_are_proven_by_the_two_others(position: int, state: str) -> None:
+def test_with_one_replica_away_pages_are_revalidated_by_the_two_others(position: int, state: str) -> None:
     bench = ModelReader()
     bench.world.put(T, 1)
     page_of(bench)
     bench.world.replicas[bench.order()[position]].state = state
     for _ in range(3):
         page = page_of(bench)  # at the latest then the reader knows, and has its page from one of the others
-    assert unproven(bench, page) == []
+    assert unconfirmed(bench, page) == []
     others = [number for number in bench.order() if number != bench.order()[position]]
     bench.world.replicas[others[0]].state = DEAD
-    assert unproven(bench, page) == [0], "one replica proves nothing"
+    assert unconfirmed(bench, page) == [0], "one replica proves nothing"
 
 
-def test_a_page_with_items_that_have_expired_since_is_not_proven() -> None:
+def test_a_page_with_items_that_have_expired_since_is_not_revalidated() -> None:
     bench = ModelReader()
     for timestamp in (1, 50):
         bench.world.put(T, timestamp)
     page = page_of(bench)
     bench.world.horizon = 20
-    assert unproven(bench, page) == [0]
+    assert unconfirmed(bench, page) == [0]
     page = page_of(bench)
     assert page.keys == [item_key(50)]
-    assert unproven(bench, page) == []
+    assert unconfirmed(bench, page) == []
 
 
 @pytest.mark.parametrize("moved", [0, 1])
-def test_a_page_is_not_proven_once_one_of_those_asked_has_accepted_a_later_horizon(moved: int) -> None:
+def test_a_page_is_not_revalidated_once_one_of_those_asked_has_accepted_a_later_horizon(moved: int) -> None:
     bench = ModelReader()
     for timestamp in (1, 50):
         bench.world.put(T, timestamp)
@@ -96,30 +96,30 @@ def test_a_page_is_not_proven_once_one_of_those_asked_has_accepted_a_later_horiz
     for replica in bench.world.replicas:
         replica.lags = True
     bench.world.horizon = 20
-    assert unproven(bench, page) == [], "nobody has heard of it"
+    assert unconfirmed(bench, page) == [], "nobody has heard of it"
     bench.world.replicas[bench.order()[moved]].lags = False
-    assert unproven(bench, page) == [0]
+    assert unconfirmed(bench, page) == [0]
     page = page_of(bench)
     assert page.keys == [item_key(50)]
-    assert unproven(bench, page) == [0], "the lower horizon may be the newer one, by a reset"
+    assert unconfirmed(bench, page) == [0], "the lower horizon may be the newer one, by a reset"
     bench.world.replicas[bench.order()[1 - moved]].lags = False
-    assert unproven(bench, page) == [0], "it can't be told from here that this is the same horizon"
-    assert unproven(bench, page_of(bench)) == []
+    assert unconfirmed(bench, page) == [0], "it can't be told from here that this is the same horizon"
+    assert unconfirmed(bench, page_of(bench)) == []
 
 
-def test_a_page_that_other_replicas_confirm_is_proven_when_they_have_told_their_horizons_once() -> None:
+def test_a_page_that_other_replicas_confirm_is_revalidated_when_they_have_told_their_horizons_once() -> None:
     bench = ModelReader()
     bench.world.put(T, 1)
     page = page_of(bench)
     first, second, third = bench.order()
     bench.world.replicas[first].state = DEAD
-    assert unproven(bench, page) == [0]
+    assert unconfirmed(bench, page) == [0]
     page = page_of(bench)
-    assert unproven(bench, page) == []
+    assert unconfirmed(bench, page) == []
     bench.world.replicas[first].state, bench.world.replicas[second].state = UP, DEAD
     for _ in range(4):
         page = page_of(bench)
-    assert unproven(bench, page) == [], "the horizon hashes of all that have ever told are kept"
+    assert unconfirmed(bench, page) == [], "the horizon hashes of all that have ever told are kept"
     assert bench.world.replicas[third].state == UP
 
 
@@ -140,12 +140,12 @@ def test_an_answer_that_does_not_fit_proves_nothing(spoil: Callable[[Same], Same
     bench.world.answer = lambda replica, message: (  # type: ignore[method-assign]
         spoil(answer(replica, message)) if isinstance(message, AskSame) else answer(replica, message)  # type: ignore[arg-type]
     )
-    assert unproven(bench, page) == [0]
+    assert unconfirmed(bench, page) == [0]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
-def test_what_is_proven_is_the_truth_whatever_replicas_accept_learn_or_lose_meanwhile(seed: int) -> None:
+def test_what_is_revalidated_is_the_truth_whatever_replicas_accept_learn_or_lose_meanwhile(seed: int) -> None:
     print(f"seed {seed}")
     bench = ModelReader(seed)
     world = bench.world
@@ -154,7 +154,7 @@ def test_what_is_proven_is_the_truth_whatever_replicas_accept_learn_or_lose_mean
         world.log(timeline)
     world.truth.pop(T)
     world.noisy = True
-    proven = 0
+    revalidated = 0
     for _ in range(60):
         for _ in range(random.Random(seed).choice((0, 2, 10))):
             world.noise()
@@ -163,10 +163,10 @@ def test_what_is_proven_is_the_truth_whatever_replicas_accept_learn_or_lose_mean
         pages = {timeline: bench.reader.cache.peek(timeline) for timeline in timelines}
         known = {timeline: page for timeline, page in pages.items() if page is not None}
         chosen = {timeline: len(world.log(timeline)) for timeline in timelines}
-        left = unproven(bench, *known.values()) if known else []
+        left = unconfirmed(bench, *known.values()) if known else []
         for place, (timeline, page) in enumerate(known.items()):
             if place not in left:
-                proven += 1
+                revalidated += 1
                 assert page.version >= chosen[timeline], "an entry was chosen before the question"
                 items = world.items(timeline, page.version)
                 truth = {key: item for key, item in items.items() if page.contains(key)}
@@ -174,7 +174,7 @@ def test_what_is_proven_is_the_truth_whatever_replicas_accept_learn_or_lose_mean
                     key: (it.value, it.version)
                     for key, it in zip(page.keys, unpack_items(page.packed, len(page)), strict=True)
                 } == truth
-    assert proven, "nothing was ever proven: this shows nothing"
+    assert revalidated, "nothing was ever proven: this shows nothing"
 
 
 def test_a_replaced_incarnation_proves_nothing() -> None:
@@ -191,10 +191,10 @@ def test_a_replaced_incarnation_proves_nothing() -> None:
         return found
 
     bench.world.answer = telling  # type: ignore[assignment, method-assign]
-    assert unproven(bench, page) == []
+    assert unconfirmed(bench, page) == []
     first, second, _ = bench.order()
     seen[second][first] = 2
-    assert unproven(bench, page) == [0], "the second has heard that the first lost its data, and was replaced"
+    assert unconfirmed(bench, page) == [0], "the second has heard that the first lost its data, and was replaced"
 
 
 # ---------------------------------------------------------------- columns
@@ -239,17 +239,17 @@ def test_an_answer_of_pages_is_cut_where_it_exceeds_the_limit(monkeypatch: pytes
 # ---------------------------------------------------------------- the lane
 
 
-class Proofs:
-    """Proofs that a test ends by hand, and what the lane told of each."""
+class Revalidations:
+    """Revalidations that a test ends by hand, and what the lane told of each."""
 
     def __init__(self, *, stall_s: float) -> None:
-        self.asked: list[tuple[list[CachedPage], OnProofDone]] = []
+        self.asked: list[tuple[list[CachedPage], OnRevalidationDone]] = []
         self.told: dict[str, list[CachedPage]] = {}
         self.given_up = 0
         self.began = asyncio.Event()
-        self.lane = ProofLane(self._prove, parallel=1, batch_pages=100, max_batches=4, stall_s=stall_s)
+        self.lane = RevalidationLane(self._revalidate, parallel=1, batch_pages=100, max_batches=4, stall_s=stall_s)
 
-    def _prove(self, pages: list[CachedPage], tell: OnProofDone) -> Proofs:
+    def _revalidate(self, pages: list[CachedPage], tell: OnRevalidationDone) -> Revalidations:
         self.asked.append((pages, tell))
         self.began.set()
         return self
@@ -257,46 +257,48 @@ class Proofs:
     def cancel(self) -> None:
         self.given_up += 1
 
-    def prove(self, name: str, pages: list[CachedPage]) -> None:
-        self.lane.prove(pages, lambda unproven: self.told.__setitem__(name, list(unproven)))
+    def revalidate(self, name: str, pages: list[CachedPage]) -> None:
+        self.lane.revalidate(pages, lambda unconfirmed: self.told.__setitem__(name, list(unconfirmed)))
 
 
-def test_pages_that_come_while_a_proof_is_under_way_share_the_next_and_none_that_was_asked_before() -> None:
+def test_pages_that_come_while_a_revalidation_is_under_way_share_the_next_and_none_that_was_asked_before() -> None:
     async def main() -> None:
-        proofs = Proofs(stall_s=5.0)
+        revalidations = Revalidations(stall_s=5.0)
         good, bad = (page_of(ModelReader(seed)) for seed in (1, 2))
-        proofs.prove("first", [good])
+        revalidations.revalidate("first", [good])
         for name in "abcde":
-            proofs.prove(name, [good, bad])
-        assert [pages for pages, _ in proofs.asked] == [[good]]
-        proofs.asked[0][1]({})
-        assert proofs.told == {"first": []}
-        assert [pages for pages, _ in proofs.asked] == [[good], [good, bad]]
-        proofs.asked[1][1]({bad: None})
-        assert proofs.told == {"first": [], **{name: [bad] for name in "abcde"}}
-        proofs.lane.stop()
-        proofs.prove("late", [good])
-        assert proofs.told["late"] == [good], "who has stopped proves nothing"
+            revalidations.revalidate(name, [good, bad])
+        assert [pages for pages, _ in revalidations.asked] == [[good]]
+        revalidations.asked[0][1]({})
+        assert revalidations.told == {"first": []}
+        assert [pages for pages, _ in revalidations.asked] == [[good], [good, bad]]
+        revalidations.asked[1][1]({bad: None})
+        assert revalidations.told == {"first": [], **{name: [bad] for name in "abcde"}}
+        revalidations.lane.stop()
+        revalidations.revalidate("late", [good])
+        assert revalidations.told["late"] == [good], "who has stopped proves nothing"
 
     virtual_time.run(main())
 
 
-def test_a_proof_that_takes_long_holds_up_the_next_one_only_for_a_while() -> None:
+def test_a_revalidation_that_takes_long_holds_up_the_next_one_only_for_a_while() -> None:
     async def main() -> None:
-        proofs = Proofs(stall_s=0.01)
+        revalidations = Revalidations(stall_s=0.01)
         slow, fast = (page_of(ModelReader(seed)) for seed in (1, 2))
-        proofs.prove("slow", [slow])
-        proofs.began.clear()
-        proofs.prove("fast", [fast])
-        assert len(proofs.asked) == 1
+        revalidations.revalidate("slow", [slow])
+        revalidations.began.clear()
+        revalidations.revalidate("fast", [fast])
+        assert len(revalidations.asked) == 1
         async with asyncio.timeout(300):
-            await proofs.began.wait()
-        proofs.asked[1][1]({})
-        assert proofs.told == {"fast": []}
-        proofs.prove("queued", [fast])
-        proofs.lane.stop()
-        assert proofs.told == {"fast": [], "slow": [slow], "queued": [fast]}, "what was given up has proven nothing"
-        assert proofs.given_up == len(proofs.asked) - 1
+            await revalidations.began.wait()
+        revalidations.asked[1][1]({})
+        assert revalidations.told == {"fast": []}
+        revalidations.revalidate("queued", [fast])
+        revalidations.lane.stop()
+        assert revalidations.told == {"fast": [], "slow": [slow], "queued": [fast]}, (
+            "what was given up has proven nothing"
+        )
+        assert revalidations.given_up == len(revalidations.asked) - 1
 
     virtual_time.run(main())
 

@@ -1,4 +1,4 @@
-"""Proof that cached pages are current: one request to two replicas for many timelines, in columns (*pure*).
+"""Revalidates cached pages: one request to two replicas for many timelines, in columns (*pure*).
 
 Most reads find a page that is current. For these a strong read needs no data, only a majority of the replicas that
 confirm "my version of this timeline is yours, and nothing is open after it" (`messages.Same`), which is the first rule
@@ -21,15 +21,15 @@ from ....infra.scripting.votes import PROVEN, Votes
 from ....model.incarnations import Incarnations
 from ....model.keys import PERMUTATIONS
 from ....model.messages import AskSame, AskVersions, ChangesSince, Message, Same, pack_i64, unpack_u32
-from ..pages.labels import QUESTION, Label, Vote, questions, unproven
+from ..pages.labels import QUESTION, Label, Vote, questions, unconfirmed
 from ..pages.page import CachedPage, TimelineRows
 from .read_timeouts import ReadTimeouts
 
 OnLater = Callable[[bytes, CachedPage, CachedPage], None]
-"""Called with a timeline, its page that is outdated, and the page that is proven in its place, without a label."""
+"""Called with a timeline, its page that is outdated, and the page that is revalidated in its place, without a label."""
 
 
-class PageProver:
+class PageRevalidator:
     """Asks the replicas of a storage group whether pages are current."""
 
     def __init__(
@@ -44,10 +44,10 @@ class PageProver:
         self._counters = counters
         self._timeouts = timeouts
 
-    def prove(
+    def revalidate(
         self, pages: Sequence[CachedPage], names: Sequence[str], on_later: OnLater | None = None
     ) -> Script[list[int]]:
-        """Return the indices of the pages that could not be proven current. `names`: nodes by replica number."""
+        """Return the indices of the pages that could not be revalidated. `names`: nodes by replica number."""
         generation = self._incarnations.generation
         pages = list(pages)
         voters = self._voters(names) if self._suspicion.remembers else _FIRST_VOTERS[len(names)]
@@ -65,10 +65,10 @@ class PageProver:
             votes[replica] = self._vote_of(names[replica], count, replies[at])
         if generation != self._incarnations.generation:
             return list(range(len(pages)))  # one of the votes may be from a replaced incarnation
-        rest = unproven(pages, voters, votes)
+        rest = unconfirmed(pages, voters, votes)
         if rest and on_later is not None:
             answers = {replica: reply for (replica, _), reply in zip(asked, replies, strict=True) if votes[replica]}
-            _prove_later([pages[index] for index in rest], answers, names, on_later)
+            _revalidate_later([pages[index] for index in rest], answers, names, on_later)
         return rest
 
     def _voters(self, names: Sequence[str]) -> bytes:
@@ -101,7 +101,9 @@ class PageProver:
         return reply.horizon_hash, others
 
 
-def _prove_later(pages: list[CachedPage], answers: dict[int, Same], names: Sequence[str], on_later: OnLater) -> None:
+def _revalidate_later(
+    pages: list[CachedPage], answers: dict[int, Same], names: Sequence[str], on_later: OnLater
+) -> None:
     """Apply the rule of a strong read to the changes in the `answers` of replicas."""
     found: dict[bytes, dict[int, ChangesSince]] = {}
     for replica, answer in answers.items():
