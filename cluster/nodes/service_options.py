@@ -16,7 +16,7 @@ def cache_options(config: Config) -> dict[str, Any]:
     """Return the named arguments of a `CacheService`."""
     from .cache.disk.disk_cache import DiskSettings  # each node imports only its own tier
     from .cache.disk.segment_files import SegmentFiles
-    from .cache.read_lanes import limits_of
+    from .cache.read_batchers import limits_of
 
     cache = config.cache
     files = SegmentFiles(Path(cache.disk_dir or config.data_dir), _FREE_RESERVES * config.storage.disk_reserve_mb << 20)

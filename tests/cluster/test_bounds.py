@@ -306,19 +306,19 @@ def test_answers_of_a_cache_node_are_bounded_together_and_it_recovers(tmp_path: 
 
 def test_pieces_that_wait_for_a_cold_disk_are_bounded_by_their_bytes() -> None:
     async def body() -> None:
-        lane = DiskLane("disk", 1, limit=64)
+        batcher = DiskLane("disk", 1, limit=64)
         gate = threading.Event()
         piece = 30 << 20
-        running = [asyncio.create_task(lane.run(gate.wait, piece)) for _ in range(4)]
+        running = [asyncio.create_task(batcher.run(gate.wait, piece)) for _ in range(4)]
         await asyncio.sleep(0)
         with pytest.raises(Unavailable) as refused:
-            await lane.run(gate.wait, piece)
+            await batcher.run(gate.wait, piece)
         assert refused.value.retry_after_s
         gate.set()
         await asyncio.gather(*running)
-        assert await lane.run(gate.wait, piece)
-        assert (lane.waiting, lane.nbytes) == (0, 0)
-        await lane.close()
+        assert await batcher.run(gate.wait, piece)
+        assert (batcher.waiting, batcher.nbytes) == (0, 0)
+        await batcher.close()
 
     virtual_time.run(asyncio.wait_for(body(), 600), real_threads=True)
 

@@ -18,7 +18,7 @@ def cost_of(requests: int, size_bytes: int) -> int:
 
 
 class CongestionWindow:
-    """The congestion window of one lane. `size`: limit for what is in flight, in units of `cost_of`."""
+    """The congestion window of one batcher. `size`: limit for what is in flight, in units of `cost_of`."""
 
     def __init__(self, low: int, high: int, target_s: float) -> None:
         """Keeps the size between `low` and `high`, starting with half of `high`, since most stores are healthy."""

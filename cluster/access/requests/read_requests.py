@@ -109,7 +109,10 @@ def with_deferred(results: ReadResults[T], outcomes: bytes) -> ReadResults[T]:
 
 
 class ReadShape(Generic[T]):
-    """Merges and splits calls that read (see `lanes.BatchShape`). `empty`: stands in `items` for a read that failed."""
+    """Merges and splits calls that read (see `batchers.BatchShape`).
+
+    `empty`: stands in `items` for a read that failed.
+    """
 
     def __init__(self, empty: T, *, has_more: bool) -> None:
         self._empty = empty

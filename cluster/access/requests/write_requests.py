@@ -16,7 +16,7 @@ from ...errors import Rejected, VersionConflict
 from ...model.messages import ERASE, PUT, WIPE, pack_i64, pack_u32
 from ...model.timelines.deleted_spans import span_key
 from ...model.timelines.fences import NO_GUARD
-from .lanes import ListShape
+from .batchers import ListShape
 from .table_unit import TableUnit
 
 T = TypeVar("T")
@@ -195,7 +195,7 @@ def options_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> Opti
 
 
 class WriteShape(ListShape):
-    """Merges and splits calls that write (see `lanes.BatchShape`); pieces of `PlainPuts` stay in columns."""
+    """Merges and splits calls that write (see `batchers.BatchShape`); pieces of `PlainPuts` stay in columns."""
 
     def taken(self, requests: Sequence[WriteRequest], indices: Sequence[int]) -> Any:
         if type(requests) is PlainPuts:

@@ -1,7 +1,7 @@
 """Lone calls: a short blocking call that has the store to itself runs its scripts in its caller's thread.
 
-That saves two hand-overs between threads, a task, a lane and its timers. The coroutines and scripts are the usual ones
-(`support/callers.py`), and nothing here looks into a response. A round of a script goes over blocking connections
+That saves two hand-overs between threads, a task, a batcher and its timers. The coroutines and scripts are the usual
+ones (`support/callers.py`), and nothing here looks into a response. A round of a script goes over blocking connections
 (`transports/blocking.py`). Once a node lacks one, is late or has gone, or the script pauses, the call moves to the
 event loop with the requests that it has sent. There it goes on as if it had begun there, so no request is sent twice.
 """

@@ -1,10 +1,10 @@
 """`AsyncStore`: the client for asyncio. It owns the connection, and sends the requests of its tables (`table.py`).
 
-A request waits for its lane (`requests/lanes.py`) and travels in a batch (`requests/reads_and_writes.py`). The
+A request waits for its batcher (`requests/batchers.py`) and travels in a batch (`requests/reads_and_writes.py`). The
 synchronous API in `sync_store.py` runs the same code in its own thread. `store_interface.py` describes each call.
 
-Short blocking calls begin in their callers' threads (`lone_calls.py`). There they may use the view, the lanes, `_drive`
-and `_read`. Before anything else that belongs to the event loop they have to await `Callers.to_loop`.
+Short blocking calls begin in their callers' threads (`lone_calls.py`). There they may use the view, the batchers,
+`_drive` and `_read`. Before anything else that belongs to the event loop they have to await `Callers.to_loop`.
 
 Reads give whole values (`large/`). With `heads=True` they leave the heads of large values as they are stored, for a
 caller that streams the parts itself or does not need them.
@@ -38,10 +38,10 @@ from ...access.consumers.group_calls import GroupCalls
 from ...access.consumers.groups import Group, remove_groups_of
 from ...access.large.collector import Collector
 from ...access.requests import spans
+from ...access.requests.batchers import BatcherKey, BatcherLimits, Batchers, OnPingReply
 from ...access.requests.columns import has_head
 from ...access.requests.group_probes import GroupProber
 from ...access.requests.keyed_writes import IdempotencyKey, write_all_once, write_one_once
-from ...access.requests.lanes import LaneKey, LaneLimits, Lanes, OnPingReply
 from ...access.requests.pages import Page, to_pages
 from ...access.requests.probes import Prober
 from ...access.requests.read_requests import ITEM_SHAPE, PAGE_SHAPE, SEND_AGAIN, ItemResults, PageResults, ReadQueries
@@ -137,7 +137,7 @@ class AsyncStore(TableStore):
         view.on_loop = self._lone.on_loop
         transport.update(topology.addresses)
         settings = self.view.settings
-        limits = LaneLimits(
+        limits = BatcherLimits(
             batch_items=settings.batch_items,
             batch_bytes=settings.batch_bytes,
             max_batches=settings.max_batches,
@@ -147,21 +147,21 @@ class AsyncStore(TableStore):
             max_wait_s=settings.timeout_s,
         )
         writes = replace(limits, piece_items=settings.batch_items, window_high=_WRITES_IN_FLIGHT)
-        self._writes: Lanes[Sequence[WriteRequest], list[int | TimeTierError]]
-        self._pages: Lanes[ReadQueries, PageResults]
-        self._items: Lanes[ReadQueries, ItemResults]
+        self._writes: Batchers[Sequence[WriteRequest], list[int | TimeTierError]]
+        self._pages: Batchers[ReadQueries, PageResults]
+        self._items: Batchers[ReadQueries, ItemResults]
         unwritable, down = view.write_outages.down, view.read_outages.down
-        lanes: Callable[..., Lanes[Any, Any]] = partial(Lanes, callers=callers)
-        self._writes = lanes(partial(self._batch, write), bytes_in, writes, shape=WriteShape(), down=unwritable)
-        self._pages = lanes(partial(self._batch, read_pages), _query_bytes, limits, shape=PAGE_SHAPE, down=down)
-        self._items = lanes(partial(self._batch, read_items), _query_bytes, limits, shape=ITEM_SHAPE, down=down)
-        self._spans: Lanes[list[spans.PartRequest], list[SpanPart | TimeTierError]]
-        self._spans = lanes(partial(self._batch, spans.read_parts), _query_bytes, limits, down=down)
+        batchers: Callable[..., Batchers[Any, Any]] = partial(Batchers, callers=callers)
+        self._writes = batchers(partial(self._batch, write), bytes_in, writes, shape=WriteShape(), down=unwritable)
+        self._pages = batchers(partial(self._batch, read_pages), _query_bytes, limits, shape=PAGE_SHAPE, down=down)
+        self._items = batchers(partial(self._batch, read_items), _query_bytes, limits, shape=ITEM_SHAPE, down=down)
+        self._spans: Batchers[list[spans.PartRequest], list[SpanPart | TimeTierError]]
+        self._spans = batchers(partial(self._batch, spans.read_parts), _query_bytes, limits, down=down)
         # Single reads that have missed the cache wait only for one another.
-        self._deferred_pages: Lanes[ReadQueries, PageResults]
-        self._deferred_items: Lanes[ReadQueries, ItemResults]
-        self._deferred_pages = lanes(partial(self._batch, read_pages), _query_bytes, limits, shape=PAGE_SHAPE)
-        self._deferred_items = lanes(partial(self._batch, read_items), _query_bytes, limits, shape=ITEM_SHAPE)
+        self._deferred_pages: Batchers[ReadQueries, PageResults]
+        self._deferred_items: Batchers[ReadQueries, ItemResults]
+        self._deferred_pages = batchers(partial(self._batch, read_pages), _query_bytes, limits, shape=PAGE_SHAPE)
+        self._deferred_items = batchers(partial(self._batch, read_items), _query_bytes, limits, shape=ITEM_SHAPE)
         self._topology_poller = TopologyPoller(source, self.view, transport)
         self._prober = Prober(self.view, transport)
         self._group_prober = GroupProber(view, self._drive)
@@ -347,8 +347,15 @@ class AsyncStore(TableStore):
         await asyncio.gather(*checks, return_exceptions=True)
         await self.transport.close()
         await self._lone.close()
-        for lanes in (self._writes, self._pages, self._items, self._spans, self._deferred_pages, self._deferred_items):
-            await lanes.close()
+        for batchers in (
+            self._writes,
+            self._pages,
+            self._items,
+            self._spans,
+            self._deferred_pages,
+            self._deferred_items,
+        ):
+            await batchers.close()
 
     # ------------------------------------------------------------ used by the tables
 
@@ -386,7 +393,7 @@ class AsyncStore(TableStore):
         if needs_upload(request):
             self._check_open()
             return await self.whole_values.write_one(request)
-        (outcome,) = await self._writes.lane(self._group(request.timeline)).submit([request], request.size_bytes)
+        (outcome,) = await self._writes.batcher(self._group(request.timeline)).submit([request], request.size_bytes)
         if isinstance(outcome, TimeTierError):
             raise outcome
         version: int = outcome
@@ -439,10 +446,10 @@ class AsyncStore(TableStore):
 
     async def read_item(self, timeline: bytes, key: bytes, *, heads: bool = False) -> ItemResults:
         queries = ReadQueries([timeline], [key], (), True)
-        results = await self._items.lane(self._group(timeline)).submit(queries, _QUERY_BYTES)
+        results = await self._items.batcher(self._group(timeline)).submit(queries, _QUERY_BYTES)
         if results.errors and results.errors[0] is SEND_AGAIN:
             queries.may_defer = False
-            results = await self._deferred_items.lane(self._group(timeline)).submit(queries, _QUERY_BYTES)
+            results = await self._deferred_items.batcher(self._group(timeline)).submit(queries, _QUERY_BYTES)
         if not heads and has_head(results.items):
             await self.whole_values.join_items(queries, results, partial(self.read_all_items, heads=True))
         if results.errors:
@@ -455,10 +462,10 @@ class AsyncStore(TableStore):
 
     async def read_page(self, timeline: bytes, bound: bytes, limit: int, *, heads: bool = False) -> Page:
         queries = ReadQueries([timeline], [bound], [limit], True)
-        results = await self._pages.lane(self._group(timeline)).submit(queries, _QUERY_BYTES)
+        results = await self._pages.batcher(self._group(timeline)).submit(queries, _QUERY_BYTES)
         if results.errors and results.errors[0] is SEND_AGAIN:
             queries.may_defer = False
-            results = await self._deferred_pages.lane(self._group(timeline)).submit(queries, _QUERY_BYTES)
+            results = await self._deferred_pages.batcher(self._group(timeline)).submit(queries, _QUERY_BYTES)
         if not heads and has_head(results.items):
             await self.whole_values.join_pages(queries, results, partial(self.read_all_pages, heads=True))
         if results.errors:
@@ -500,7 +507,7 @@ class AsyncStore(TableStore):
         """Read the first part of a span in a batch with other callers'. Return None if it must be read by itself."""
         if request.span.is_empty:
             return None
-        (part,) = await self._spans.lane(self._group(request.span.timeline)).submit([request], _QUERY_BYTES)
+        (part,) = await self._spans.batcher(self._group(request.span.timeline)).submit([request], _QUERY_BYTES)
         if part is SEND_AGAIN:
             return None
         if isinstance(part, TimeTierError):
@@ -604,8 +611,8 @@ class AsyncStore(TableStore):
         """Record the response time of a ping, so that later calls wait longer while pings are slow."""
         self.view.adaptive_timeout.note(self.view.now(), took_s)
 
-    def _group(self, timeline: bytes) -> LaneKey:
-        """Return the lane of a timeline: see `Lanes`."""
+    def _group(self, timeline: bytes) -> BatcherKey:
+        """Return the batcher of a timeline: see `Batchers`."""
         self._check_open()
         routing = self._view.routing
         if routing.topology.storage_groups == 1:
@@ -613,7 +620,7 @@ class AsyncStore(TableStore):
         group = routing.storage_group_of(bucket := bucket_of(timeline))
         return routing.handovers.get(bucket, group)
 
-    def _groups(self, timelines: list[bytes]) -> Sequence[LaneKey]:
+    def _groups(self, timelines: list[bytes]) -> Sequence[BatcherKey]:
         self._check_open()
         routing = self._view.routing
         if routing.topology.storage_groups == 1:
@@ -658,7 +665,7 @@ class AsyncStore(TableStore):
         on_reply: OnPingReply,
     ) -> Awaitable[Any]:
         batch = script(self._view, requests, timeout_s)
-        if asyncio._get_running_loop() is not self._loop:  # a lone call has passed by the lane
+        if asyncio._get_running_loop() is not self._loop:  # a lone call has passed by the batcher
             return self._lone.drive(batch, self._transport)
         return drive(batch, self._transport, partial(self._on_ping_reply, on_reply), self._timer)
 

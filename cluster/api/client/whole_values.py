@@ -1,6 +1,6 @@
 """Gives the calls of a store whole values: uploads what is too large for a row, and replaces heads by their values.
 
-Parts don't travel in the store's lanes, so small calls never queue behind them.
+Parts don't travel in the store's batchers, so small calls never queue behind them.
 """
 
 from __future__ import annotations

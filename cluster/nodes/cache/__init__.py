@@ -2,9 +2,9 @@
 
 Start with `service.py`, which receives the messages. A read then takes one of two paths:
 
-- *Hit.* `lookups.py` finds its page in `pages/`, and `revalidation_lane.py` has a majority confirm that the page is
+- *Hit.* `lookups.py` finds its page in `pages/`, and `revalidation_batcher.py` has a majority confirm that the page is
   current. A page that memory lacks is first loaded from `disk/`.
-- *Miss.* `read_scheduler.py` batches it in a lane (`read_lanes.py`) and runs a strong read (`reader/`).
+- *Miss.* `read_scheduler.py` batches it in a batcher (`read_batchers.py`) and runs a strong read (`reader/`).
 
 `client_reads.py`, `feeds.py` and `spans.py` have the four kinds of requests; `piece_fetches.py` gets what a feed lacks
 before its revalidation. `shared_block_reads.py` and `liveness.py` wrap the transport to other nodes. `read_stats.py`

@@ -1,8 +1,8 @@
 """Schedules the reads that no revalidated page answers, from their arrival until they are answered.
 
-Changed pages get their deltas through the fast lane; missing ones go through the fill lane, which fetches pages. Reads
-that need more than one round trip (a crashed replica, an open entry, cold blocks) continue as separate jobs, a bounded
-number at a time.
+Changed pages get their deltas through the fast batcher; missing ones go through the fill batcher, which fetches pages.
+Reads that need more than one round trip (a crashed replica, an open entry, cold blocks) continue as separate jobs, a
+bounded number at a time.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from ...errors import TimeTierError, Unavailable
 from ...infra.scripting.drive import ScriptRun
 from ...infra.transports.base import Reply
 from .lookups import MAX_ANSWER_BYTES, answer_bytes
-from .read_lanes import ReadLane, ReadLimits
+from .read_batchers import ReadBatcher, ReadLimits
 from .reader.requests import Read, ReadJob, StepResult
 from .reader.strong_reader import StrongReader
 from .shared_block_reads import SharedBlockReads
@@ -34,7 +34,7 @@ _timeline_of = attrgetter("timeline")
 
 
 class ReadScheduler:
-    """Lanes and jobs of one node. `open`: unanswered reads. `answer_bytes`: size of answers that wait to be sent."""
+    """Batchers and jobs of one node. `open`: unanswered reads. `answer_bytes`: size of answers that wait to be sent."""
 
     def __init__(
         self,
@@ -61,17 +61,17 @@ class ReadScheduler:
         self._update_gauges = update_gauges
         self._serving = True
         self._tickets: set[Ticket] = set()
-        self._fast = self._fast_lane()
-        self._fill = self._fill_lane()
+        self._fast = self._fast_batcher()
+        self._fill = self._fill_batcher()
         self._jobs: deque[ReadJob] = deque()
         self._heavy_jobs: deque[ReadJob] = deque()
         self._job_tasks: dict[ScriptRun[StepResult], ReadJob] = {}  # jobs in progress
         self._heavy_tasks: dict[ScriptRun[StepResult], ReadJob] = {}
-        self._batches: dict[ScriptRun[StepResult], ReadJob] = {}  # of the lanes
+        self._batches: dict[ScriptRun[StepResult], ReadJob] = {}  # of the batchers
         self._starting = False  # `_start_jobs` is running
 
-    def _fast_lane(self) -> ReadLane:
-        return ReadLane(
+    def _fast_batcher(self) -> ReadBatcher:
+        return ReadBatcher(
             self._start_fast_batch,
             parallel=1,
             batch_reads=self._limits.batch_reads,
@@ -80,8 +80,8 @@ class ReadScheduler:
             one_per_timeline=False,
         )
 
-    def _fill_lane(self) -> ReadLane:
-        return ReadLane(
+    def _fill_batcher(self) -> ReadBatcher:
+        return ReadBatcher(
             self._start_fill_batch,
             parallel=_FILL_BATCHES,
             batch_reads=self._limits.fetch_reads,

@@ -59,14 +59,14 @@ from .lookups import Lookup
 from .pages.page import CachedPage
 from .pages.page_cache import PageCache
 from .piece_fetches import PieceFetches
-from .read_lanes import ReadLimits
+from .read_batchers import ReadLimits
 from .read_scheduler import ReadScheduler
 from .read_stats import ReadStats
 from .reader.requests import Read
 from .reader.settings import ReaderSettings
 from .reader.strong_reader import StrongReader
 from .repaired_timelines import RepairedTimelines
-from .revalidation_lane import OnRevalidationDone, RevalidationLane, Unconfirmed
+from .revalidation_batcher import OnRevalidationDone, RevalidationBatcher, Unconfirmed
 from .shared_block_reads import SharedBlockReads
 from .spans import SpanRead, SpansRead
 
@@ -109,7 +109,7 @@ class CacheService:
         """`budget_bytes`: memory for pages; 0 disables the cache. `max_queued_requests`: maximum number of concurrent
         reads; further ones are rejected with `Unavailable`. `max_queued_bytes`: maximum size of answers that wait for
         the rest of their message; beyond it a read fails. `settings` overrides all other times and limits; `page_items`
-        applies only without them. `limits`: of the lanes. `clock`: monotonic seconds. `wall_us`: microseconds since
+        applies only without them. `limits`: of the batchers. `clock`: monotonic seconds. `wall_us`: microseconds since
         1970, for statistics only. `disk`: of the disk cache, None for none. Raises InvalidRequest.
         """
         _check_limits(budget_bytes, block_cache_bytes, max_queued_requests, page_items)
@@ -148,7 +148,7 @@ class CacheService:
         self._max_queued_requests = max_queued_requests
         self._revalidating = 0  # reads that wait for the disk, or for a revalidation
         self._serving = True
-        self._revalidations = self._revalidation_lane()
+        self._revalidations = self._revalidation_batcher()
         self._scheduler = ReadScheduler(
             name, self._reader, self._transport, self._timer, self._limits, max_queued_bytes, clock, self._update_gauges
         )
@@ -157,8 +157,8 @@ class CacheService:
     def _policy(self, table: str) -> TablePolicy | None:
         return self._topology.policy(table)
 
-    def _revalidation_lane(self) -> RevalidationLane:
-        return RevalidationLane(
+    def _revalidation_batcher(self) -> RevalidationBatcher:
+        return RevalidationBatcher(
             self._begin_revalidation,
             parallel=1,
             batch_pages=self._limits.batch_reads,

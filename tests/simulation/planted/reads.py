@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from timetier.cluster.nodes.cache.read_lanes import ReadLane
+from timetier.cluster.nodes.cache.read_batchers import ReadBatcher
 from timetier.cluster.nodes.cache.read_scheduler import ReadScheduler
 
 from .planting import Bug, Edit, Wrap
@@ -14,16 +14,16 @@ from .planting import Bug, Edit, Wrap
 def _share_late(put: Callable[..., Any]) -> Callable[..., Any]:
     """Give a read the result of an equal one that is in flight, although that one's batch was already sent."""
 
-    def share(lane: Any, reads: Iterable[Any]) -> None:
+    def share(batcher: Any, reads: Iterable[Any]) -> None:
         rest = []
         for read in reads:
-            twin = _in_flight.get((id(lane), read.timeline, read.key, read.limit))
+            twin = _in_flight.get((id(batcher), read.timeline, read.key, read.limit))
             if twin is not None and twin.answer is None:
                 _sharers.setdefault(id(twin), []).append(read)
             else:
-                _in_flight[id(lane), read.timeline, read.key, read.limit] = read
+                _in_flight[id(batcher), read.timeline, read.key, read.limit] = read
                 rest.append(read)
-        put(lane, rest)
+        put(batcher, rest)
 
     return share
 
@@ -88,7 +88,7 @@ BUGS = [
     Bug(
         "late read shares the batch",
         "a read is answered by what was asked after it came",
-        [Wrap(ReadLane.put, _share_late), Wrap(ReadScheduler._done, _answer_sharers)],
+        [Wrap(ReadBatcher.put, _share_late), Wrap(ReadScheduler._done, _answer_sharers)],
         plans="crowds",
     ),
     Bug(

@@ -218,7 +218,7 @@ async def _read_all(store: AsyncStore) -> tuple[int, list[Item]]:
 
 
 def _scan(store: AsyncStore, page_items: int) -> Scan:
-    """It reads directly, bypassing the store's request queues (lanes), which are long on a busy gateway."""
+    """It reads directly, bypassing the store's request queues (batchers), which are long on a busy gateway."""
     return Scan(store.view, TimelineSpan(tokens_timeline(store.buckets), b"", b""), page_items, own=True)
 
 

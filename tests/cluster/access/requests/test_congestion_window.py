@@ -9,12 +9,12 @@ from random import Random
 
 import pytest
 from support import virtual_time
+from timetier.cluster.access.requests.batchers import Batcher, BatcherLimits
 from timetier.cluster.access.requests.congestion_window import CongestionWindow, cost_of
-from timetier.cluster.access.requests.lanes import Lane, LaneLimits
 from timetier.cluster.base.support.adaptive_timeout import AdaptiveTimeout
 from timetier.cluster.errors import Unavailable
 
-lane_limits = partial(LaneLimits, max_wait_s=10.0)  # long enough for a slow machine
+batcher_limits = partial(BatcherLimits, max_wait_s=10.0)  # long enough for a slow machine
 
 
 def test_a_window_is_halved_once_for_a_jam_and_grows_while_answers_come_soon() -> None:
@@ -47,15 +47,15 @@ def test_a_large_call_travels_in_pieces_and_a_small_one_does_not_wait_for_all_of
             await asyncio.sleep(0.01)
             return [10 * one for one in requests]
 
-        lane = Lane(run, lane_limits(piece_items=100, window_low=100, window_high=200))
-        large = asyncio.create_task(lane.submit(list(range(5_000))))
+        batcher = Batcher(run, batcher_limits(piece_items=100, window_low=100, window_high=200))
+        large = asyncio.create_task(batcher.submit(list(range(5_000))))
         await asyncio.sleep(0.015)
-        assert await lane.submit([7]) == [70]
+        assert await batcher.submit([7]) == [70]
         assert not large.done()
         assert await large == [10 * one for one in range(5_000)]
         assert max(map(len, batches)) <= 101
-        assert (lane.queued_items, lane.queued_bytes, lane.in_flight) == (0, 0, 0)
-        await lane.close()
+        assert (batcher.queued_items, batcher.queued_bytes, batcher.in_flight) == (0, 0, 0)
+        await batcher.close()
 
     virtual_time.run(scenario())
 
@@ -68,11 +68,11 @@ def test_results_of_pieces_keep_their_order_whatever_order_they_come_in() -> Non
             await asyncio.sleep(random.uniform(0, 0.1))
             return list(requests)
 
-        lane = Lane(run, lane_limits(piece_items=64, window_low=500, window_high=1_000))
+        batcher = Batcher(run, batcher_limits(piece_items=64, window_low=500, window_high=1_000))
         sizes = [random.choice([1, 3, 500, 2_000]) for _ in range(40)]
-        calls = [lane.submit(list(range(size)), size) for size in sizes]
+        calls = [batcher.submit(list(range(size)), size) for size in sizes]
         assert await asyncio.gather(*calls) == [list(range(size)) for size in sizes]
-        await lane.close()
+        await batcher.close()
 
     virtual_time.run(scenario())
 
@@ -90,16 +90,16 @@ def test_a_slow_store_ends_no_call_and_a_silent_one_ends_them_all_at_the_time_ou
             return list(requests)
 
         loop = asyncio.get_running_loop()
-        lane = Lane(run, lane_limits(piece_items=100, window_low=100, window_high=200, max_wait_s=5.0))
-        assert await lane.submit(list(range(2_000))) == list(range(2_000))
+        batcher = Batcher(run, batcher_limits(piece_items=100, window_low=100, window_high=200, max_wait_s=5.0))
+        assert await batcher.submit(list(range(2_000))) == list(range(2_000))
         assert loop.time() > 30.0
         silent, began = True, loop.time()
-        calls = [lane.submit([one]) for one in range(1_000)]
+        calls = [batcher.submit([one]) for one in range(1_000)]
         results = await asyncio.gather(*calls, return_exceptions=True)
         errors = [one if isinstance(one, BaseException) else one[0] for one in results]
         assert all(isinstance(error, Unavailable) for error in errors) and len(errors) == 1_000
         assert loop.time() - began < 5.1, "a deadline is a deadline"
-        await lane.close()
+        await batcher.close()
 
     virtual_time.run(scenario())
 

@@ -176,12 +176,12 @@ def test_an_answer_means_what_it_means_on_the_loop(start: Start) -> None:
 def test_calls_that_overlap_share_messages(start: Start) -> None:
     nodes = start()
     table = warm(nodes.open(**PATIENT, patience_s=100.0))
-    lanes = table.store._store._pages  # type: ignore[attr-defined]
+    batchers = table.store._store._pages  # type: ignore[attr-defined]
     with ThreadPoolExecutor(6) as pool, nodes.holding(lambda _, message: isinstance(message, ReadPages)) as held:
         calls = [pool.submit(table.timeline, "a")]
         until(lambda: held)
         calls += [pool.submit(table.timeline, "a") for _ in range(5)]
-        until(lambda: lanes.figures() == {"queued_items": 4, "batches_in_flight": 1})
+        until(lambda: batchers.figures() == {"queued_items": 4, "batches_in_flight": 1})
     assert len({call.result().version for call in calls}) == 1
     assert [len(message.timelines) for _, message in nodes.model.log if isinstance(message, ReadPages)][-1] == 4
 

@@ -32,7 +32,7 @@ from timetier.cluster.model.messages import (
     ReadPages,
     pack_u32,
 )
-from timetier.cluster.nodes.cache.read_lanes import ReadLimits
+from timetier.cluster.nodes.cache.read_batchers import ReadLimits
 from timetier.cluster.nodes.cache.reader.block_reader import NOT_SENT
 from timetier.cluster.nodes.cache.service import CacheService
 from timetier.cluster.nodes.cache.shared_block_reads import SharedBlockReads

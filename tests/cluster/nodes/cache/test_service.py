@@ -46,7 +46,7 @@ from timetier.cluster.model.messages import (
 )
 from timetier.cluster.model.placement.routing import Routing
 from timetier.cluster.model.timelines.packed_items import Item
-from timetier.cluster.nodes.cache.read_lanes import MAX_FETCH_ITEMS, ReadLimits
+from timetier.cluster.nodes.cache.read_batchers import MAX_FETCH_ITEMS, ReadLimits
 from timetier.cluster.nodes.cache.reader.settings import ReaderSettings
 from timetier.cluster.nodes.cache.reader.standby_replicas import BATCH
 from timetier.cluster.nodes.cache.service import CacheService

@@ -19,7 +19,7 @@ from timetier.cluster.nodes.cache.pages.page import CachedPage
 from timetier.cluster.nodes.cache.pages.page_cache import PageCache
 from timetier.cluster.nodes.cache.pages.page_columns import NO_PAGE
 from timetier.cluster.nodes.cache.reader.requests import PageAnswer
-from timetier.cluster.nodes.cache.revalidation_lane import OnRevalidationDone, RevalidationLane
+from timetier.cluster.nodes.cache.revalidation_batcher import OnRevalidationDone, RevalidationBatcher
 
 
 def page_of(bench: ModelReader, timeline: bytes = T) -> CachedPage:
@@ -236,18 +236,20 @@ def test_an_answer_of_pages_is_cut_where_it_exceeds_the_limit(monkeypatch: pytes
     assert items.outcomes[:2] == b"\x00\x00" and items.outcomes[2] != 0 and items.items[2] is None
 
 
-# ---------------------------------------------------------------- the lane
+# ---------------------------------------------------------------- the batcher
 
 
 class Revalidations:
-    """Revalidations that a test ends by hand, and what the lane told of each."""
+    """Revalidations that a test ends by hand, and what the batcher told of each."""
 
     def __init__(self, *, stall_s: float) -> None:
         self.asked: list[tuple[list[CachedPage], OnRevalidationDone]] = []
         self.told: dict[str, list[CachedPage]] = {}
         self.given_up = 0
         self.began = asyncio.Event()
-        self.lane = RevalidationLane(self._revalidate, parallel=1, batch_pages=100, max_batches=4, stall_s=stall_s)
+        self.batcher = RevalidationBatcher(
+            self._revalidate, parallel=1, batch_pages=100, max_batches=4, stall_s=stall_s
+        )
 
     def _revalidate(self, pages: list[CachedPage], tell: OnRevalidationDone) -> Revalidations:
         self.asked.append((pages, tell))
@@ -258,7 +260,7 @@ class Revalidations:
         self.given_up += 1
 
     def revalidate(self, name: str, pages: list[CachedPage]) -> None:
-        self.lane.revalidate(pages, lambda unconfirmed: self.told.__setitem__(name, list(unconfirmed)))
+        self.batcher.revalidate(pages, lambda unconfirmed: self.told.__setitem__(name, list(unconfirmed)))
 
 
 def test_pages_that_come_while_a_revalidation_is_under_way_share_the_next_and_none_that_was_asked_before() -> None:
@@ -274,7 +276,7 @@ def test_pages_that_come_while_a_revalidation_is_under_way_share_the_next_and_no
         assert [pages for pages, _ in revalidations.asked] == [[good], [good, bad]]
         revalidations.asked[1][1]({bad: None})
         assert revalidations.told == {"first": [], **{name: [bad] for name in "abcde"}}
-        revalidations.lane.stop()
+        revalidations.batcher.stop()
         revalidations.revalidate("late", [good])
         assert revalidations.told["late"] == [good], "who has stopped proves nothing"
 
@@ -294,7 +296,7 @@ def test_a_revalidation_that_takes_long_holds_up_the_next_one_only_for_a_while()
         revalidations.asked[1][1]({})
         assert revalidations.told == {"fast": []}
         revalidations.revalidate("queued", [fast])
-        revalidations.lane.stop()
+        revalidations.batcher.stop()
         assert revalidations.told == {"fast": [], "slow": [slow], "queued": [fast]}, (
             "what was given up has proven nothing"
         )

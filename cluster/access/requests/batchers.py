@@ -1,21 +1,21 @@
 """Request merging: calls that arrive while a batch is in flight form the next one.
 
-A single call on an idle lane is sent at once, so merging costs no latency; under load the batches grow automatically
+A single call on an idle batcher is sent at once, so merging costs no latency; under load the batches grow automatically
 to what arrives in one round trip, and all requests of a message share its cost. A fixed time window would
 only add waiting: it measured no better.
 
-Each storage group has its own lane, so a group with problems delays only its own calls. Its buckets that are being
-handed over have further ones. Within a lane a batch may be slow too (it reads from the cold tier, or a node hangs), so
-a call waits for the batch before it no longer than `patience_s`.
+Each storage group has its own batcher, so a group with problems delays only its own calls. Its buckets that are being
+handed over have further ones. Within a batcher a batch may be slow too (it reads from the cold tier, or a node hangs),
+so a call waits for the batch before it no longer than `patience_s`.
 Big calls gain nothing from merging: a few of them are sent in parallel.
 
 The amount in flight follows the throughput of the store (`congestion_window.py`). Larger calls are sent in pieces,
 in turns with all others, so that a slow store keeps completing work and a small call never waits for a whole large one.
 
-A slow store is not a failed one: as long as the store works on what this lane has sent, queued calls don't time out.
+A slow store is not a failed one: as long as the store works on what this batcher has sent, queued calls don't time out.
 Only `max_wait_s` without any progress ends a call.
 
-A small blocking call that is alone has nothing to be merged with. It passes by the lanes, in its caller's thread.
+A small blocking call that is alone has nothing to be merged with. It passes by the batchers, in its caller's thread.
 """
 
 from __future__ import annotations
@@ -101,8 +101,8 @@ _LONE_BYTES = 32 << 10
 
 
 @dataclass(frozen=True, slots=True)
-class LaneLimits:
-    """Limits of one lane.
+class BatcherLimits:
+    """Limits of one batcher.
 
     `batch_items`, `batch_bytes`: calls are merged up to this many requests and bytes. `piece_items`: a call with more
     requests is sent in pieces. `big_items`: from this many queued requests on, up to `big_batches` batches are sent in
@@ -161,7 +161,7 @@ class _Piece(msgspec.Struct, eq=False):
     high: int
 
 
-class Lane(Generic[Q, R]):
+class Batcher(Generic[Q, R]):
     """Merges calls into batches.
 
     `run_batch` takes requests and their time-out in seconds, and returns their results in the same order; `shape`
@@ -171,12 +171,12 @@ class Lane(Generic[Q, R]):
     def __init__(
         self,
         run_batch: Callable[[Q, float, OnPingReply], Awaitable[R]],
-        limits: LaneLimits | None = None,
+        limits: BatcherLimits | None = None,
         *,
         shape: BatchShape[Any, Any] = ROWS,
     ) -> None:
         self._shape = shape
-        self.limits = limits or LaneLimits()
+        self.limits = limits or BatcherLimits()
         self.window = CongestionWindow(self.limits.window_low, self.limits.window_high, self.limits.target_s)
         self.queued_items = 0
         self.queued_bytes = 0
@@ -189,7 +189,7 @@ class Lane(Generic[Q, R]):
         self._queue: deque[_QueuedCall[Q, R]] = deque()
         self._tasks = TaskRunner("client")
         self._timer: asyncio.TimerHandle | None = None
-        self._idle = asyncio.Event()  # set when the last batch of a closed lane has ended
+        self._idle = asyncio.Event()  # set when the last batch of a closed batcher has ended
         self._closed = False
         self._gathering = False
 
@@ -476,34 +476,34 @@ class Lane(Generic[Q, R]):
             call.answer.set_result(self._shape.gathered(call.completed, call.parts))
 
 
-LaneKey = int | tuple[int, ...]
+BatcherKey = int | tuple[int, ...]
 """A storage group, or the groups of one of `Routing.handovers`."""
 
 
 class _Bypass(msgspec.Struct, Generic[Q, R], eq=False):
-    """Stands for a lane in the thread of a blocking caller."""
+    """Stands for a batcher in the thread of a blocking caller."""
 
-    lanes: Lanes[Q, R]
-    group: LaneKey
+    batchers: Batchers[Q, R]
+    group: BatcherKey
 
     def submit(self, requests: Q, size_bytes: int = 0) -> Awaitable[R]:
-        """Run a lone call's batch at once. Other calls move to the loop, and into the lane."""
-        lanes = self.lanes
-        if size_bytes <= _LONE_BYTES and lanes._callers.is_lone() and len(requests) < lanes._limits.big_items:
-            return lanes._run_batch(requests, lanes._limits.max_wait_s, _ignore)
+        """Run a lone call's batch at once. Other calls move to the loop, and into the batcher."""
+        batchers = self.batchers
+        if size_bytes <= _LONE_BYTES and batchers._callers.is_lone() and len(requests) < batchers._limits.big_items:
+            return batchers._run_batch(requests, batchers._limits.max_wait_s, _ignore)
         return self._submit_on_loop(requests, size_bytes)
 
     async def _submit_on_loop(self, requests: Q, size_bytes: int) -> R:
-        await self.lanes._callers.to_loop()
-        return await self.lanes.lane(self.group).submit(requests, size_bytes)
+        await self.batchers._callers.to_loop()
+        return await self.batchers.batcher(self.group).submit(requests, size_bytes)
 
 
 def _ignore(_: float) -> None:
     """No other calls wait behind a lone one."""
 
 
-class Lanes(Generic[Q, R]):
-    """The lanes of a client.
+class Batchers(Generic[Q, R]):
+    """The batchers of a client.
 
     `down`: the groups whose batches fail at once, at present. `callers`: in whose threads `run_batch` may begin.
     """
@@ -512,7 +512,7 @@ class Lanes(Generic[Q, R]):
         self,
         run_batch: Callable[[Q, float, OnPingReply], Awaitable[R]],
         size_bytes: Callable[[Q], int],
-        limits: LaneLimits | None = None,
+        limits: BatcherLimits | None = None,
         *,
         shape: BatchShape[Any, Any] = ROWS,
         down: Collection[int] = (),
@@ -523,10 +523,10 @@ class Lanes(Generic[Q, R]):
         self._run_batch = run_batch
         self._size_bytes = size_bytes
         self._shape = shape
-        self._limits = limits or LaneLimits()
-        self._lanes: dict[LaneKey, Lane[Q, R]] = {}
+        self._limits = limits or BatcherLimits()
+        self._batchers: dict[BatcherKey, Batcher[Q, R]] = {}
 
-    async def submit(self, groups: Sequence[LaneKey], requests: Q) -> R:
+    async def submit(self, groups: Sequence[BatcherKey], requests: Q) -> R:
         """Send requests and return their results. `groups[i]` is the group of the request at index i.
 
         A full queue is an error in the results of its group only: writes to other groups may have succeeded.
@@ -534,7 +534,7 @@ class Lanes(Generic[Q, R]):
         first = groups[0]
         if groups.count(first) == len(groups):
             return await self._submit_part(first, requests)
-        parts: dict[LaneKey, list[int]] = {}
+        parts: dict[BatcherKey, list[int]] = {}
         for index, group in enumerate(groups):
             parts.setdefault(group, []).append(index)
         shape = self._shape
@@ -545,33 +545,33 @@ class Lanes(Generic[Q, R]):
         results: R = shape.gathered(len(requests), zip(parts.values(), answers, strict=True))
         return results
 
-    def lane(self, group: LaneKey) -> Lane[Q, R] | _Bypass[Q, R]:
-        """Return the lane of one group, for callers with requests of that group only."""
+    def batcher(self, group: BatcherKey) -> Batcher[Q, R] | _Bypass[Q, R]:
+        """Return the batcher of one group, for callers with requests of that group only."""
         if self._callers.threads and self._callers.is_caller():
             return _Bypass(self, group)
         # A refusal must not wait behind batches that hang.
         if self._down and (group if isinstance(group, int) else group[0]) in self._down:
-            return Lane(self._run_batch, self._limits, shape=self._shape)
-        lane = self._lanes.get(group)
-        if lane is None:
-            lane = self._lanes[group] = Lane(self._run_batch, self._limits, shape=self._shape)
-        return lane
+            return Batcher(self._run_batch, self._limits, shape=self._shape)
+        batcher = self._batchers.get(group)
+        if batcher is None:
+            batcher = self._batchers[group] = Batcher(self._run_batch, self._limits, shape=self._shape)
+        return batcher
 
-    async def _submit_part(self, group: LaneKey, requests: Q) -> R:
+    async def _submit_part(self, group: BatcherKey, requests: Q) -> R:
         try:
-            return await self.lane(group).submit(requests, self._size_bytes(requests))
+            return await self.batcher(group).submit(requests, self._size_bytes(requests))
         except Unavailable as error:
             results: R = self._shape.failed(len(requests), error)
             return results
 
     def figures(self) -> dict[str, int]:
         """Return the number of queued requests and of batches in flight, over all groups."""
-        lanes = list(self._lanes.values())  # copied in one step, since other threads may call this
+        batchers = list(self._batchers.values())  # copied in one step, since other threads may call this
         return {
-            "queued_items": sum(lane.queued_items for lane in lanes),
-            "batches_in_flight": sum(lane.in_flight for lane in lanes),
+            "queued_items": sum(batcher.queued_items for batcher in batchers),
+            "batches_in_flight": sum(batcher.in_flight for batcher in batchers),
         }
 
     async def close(self, grace_s: float = 1.0) -> None:
-        """Close all lanes."""
-        await asyncio.gather(*[lane.close(grace_s) for lane in self._lanes.values()])
+        """Close all batchers."""
+        await asyncio.gather(*[batcher.close(grace_s) for batcher in self._batchers.values()])

@@ -1,6 +1,6 @@
 """Merging of reads: those that arrive while a batch is in progress form the next batch.
 
-Cache hits take a lighter lane; `revalidation_lane.py` says why.
+Cache hits take a lighter batcher; `revalidation_batcher.py` says why.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ _MAX_SCANNED = 4  # times the batch size: number of queued reads examined for on
 
 @dataclass(frozen=True, slots=True)
 class ReadLimits:
-    """Limits of a cache node's lanes.
+    """Limits of a cache node's batchers.
 
-    `batch_reads`: maximum number of reads of the fast lane in one version check. `fetch_reads`: of timelines in a
+    `batch_reads`: maximum number of reads of the fast batcher in one version check. `fetch_reads`: of timelines in a
     fetch from the storage tier. `fetched_bytes`: memory for all fetches and block reads in progress; it limits their
     number. `stall_s`: a batch that takes longer no longer delays the next one. `block_reads`: concurrent reads from
     the cold nodes, over all pages.
@@ -62,7 +62,7 @@ def limits_of(config: CacheConfig) -> ReadLimits:
     )
 
 
-class ReadLane:
+class ReadBatcher:
     """A queue of reads, with `parallel` batches in progress at a time.
 
     A batch that takes longer than `stall_s` (a replica is paused, say) no longer delays the next one, as long as

@@ -1,8 +1,8 @@
 """Queue of pages to revalidate: one revalidation runs at a time, and pages that arrive meanwhile share the next one.
 
-`ReadLane` (`read_lanes.py`) follows the same rule, but is a class of its own. Every cache hit passes this lane, so it
-queues whole messages. `ReadLane` queues single reads, and skips those whose timeline is being fetched. One class would
-need both ways.
+`ReadBatcher` (`read_batchers.py`) follows the same rule, but is a class of its own. Every cache hit passes this
+batcher, so it queues whole messages. `ReadBatcher` queues single reads, and skips those whose timeline is being
+fetched. One class would need both ways.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class _Revalidation(msgspec.Struct, eq=False):
     running: Cancellable | None = None
 
 
-class RevalidationLane:
+class RevalidationBatcher:
     """Merges pages to revalidate into batches of at most `batch_pages`, unless one message alone has more.
 
     `parallel` revalidations run at a time. One that takes longer than `stall_s` (a replica is paused, say) no longer
@@ -78,7 +78,7 @@ class RevalidationLane:
     def revalidate(self, pages: list[CachedPage], on_done: OnRevalidationDone) -> None:
         """Revalidate that pages are current as of this call.
 
-        `on_done` gets the pages that could not be revalidated, which may include pages of other callers; if the lane
+        `on_done` gets the pages that could not be revalidated, which may include pages of other callers; if the batcher
         stops, it gets all of them. It may be called before this returns.
         """
         if self._stopped:

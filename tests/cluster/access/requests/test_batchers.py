@@ -15,14 +15,14 @@ from fakes.memory_network import MemoryNetwork
 from support import virtual_time
 from support.client_settings import client_settings
 from support.waiting import wait_for
-from timetier.cluster.access.requests.lanes import Lane, LaneLimits, Lanes
+from timetier.cluster.access.requests.batchers import Batcher, BatcherLimits, Batchers
 from timetier.cluster.api.client.store import AsyncStore
 from timetier.cluster.errors import InvalidRequest, TimeTierError, Unavailable
 from timetier.cluster.infra.scripting.view import ClientSettings, settings_of
 from timetier.cluster.model.config.model import CacheConfig, ClientConfig
-from timetier.cluster.nodes.cache.read_lanes import ReadLimits, limits_of
+from timetier.cluster.nodes.cache.read_batchers import ReadLimits, limits_of
 
-lane_limits = partial(LaneLimits, max_wait_s=10.0)  # long enough for a slow machine
+batcher_limits = partial(BatcherLimits, max_wait_s=10.0)  # long enough for a slow machine
 
 
 class Flights:
@@ -47,23 +47,23 @@ def call(work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
     return asyncio.get_running_loop().create_task(work)
 
 
-PATIENT = lane_limits(patience_s=60.0)
+PATIENT = batcher_limits(patience_s=60.0)
 
 
 def test_calls_that_come_while_a_batch_is_in_flight_form_the_next_one() -> None:
     async def scenario() -> None:
         flights = Flights()
-        lane = Lane(flights.run, PATIENT)
-        calls = [call(lane.submit([n, n + 100])) for n in range(1, 6)]
-        await wait_for(lambda: lane.queued_items == 8)
+        batcher = Batcher(flights.run, PATIENT)
+        calls = [call(batcher.submit([n, n + 100])) for n in range(1, 6)]
+        await wait_for(lambda: batcher.queued_items == 8)
         assert flights.batches == [[1, 101]], "the first one does not wait"
         flights.land(0)
         await wait_for(lambda: len(flights.batches) == 2)
         assert flights.batches[1] == [2, 102, 3, 103, 4, 104, 5, 105]
         flights.land(1)
         assert await asyncio.gather(*calls) == [[10 * n, 10 * n + 1000] for n in range(1, 6)]
-        assert (lane.in_flight, lane.queued_items, lane.queued_bytes) == (0, 0, 0)
-        await lane.close()
+        assert (batcher.in_flight, batcher.queued_items, batcher.queued_bytes) == (0, 0, 0)
+        await batcher.close()
 
     virtual_time.run(scenario())
 
@@ -75,25 +75,25 @@ def test_taking_whole_calls_forms_the_same_batches_as_taking_pieces(seed: int, m
         rng, batches = random.Random(seed), []
 
         async def run(requests: Sequence[int], timeout_s: float, heard: object) -> list[int]:
-            batches.append((list(requests), timeout_s, lane.queued_items, lane.queued_bytes))
+            batches.append((list(requests), timeout_s, batcher.queued_items, batcher.queued_bytes))
             await asyncio.sleep(0.01)
             return list(requests)
 
         sizes = {name: rng.choice([3, 8, 40]) for name in ("batch_items", "piece_items", "big_items", "window_low")}
-        lane = Lane(run, lane_limits(batch_bytes=rng.choice([5_000, 1 << 20]), window_high=60, **sizes))
+        batcher = Batcher(run, batcher_limits(batch_bytes=rng.choice([5_000, 1 << 20]), window_high=60, **sizes))
         calls = []
         for number in range(150):
-            calls.append(call(lane.submit([number] * rng.choice([1, 1, 1, 2, 7, 50]), rng.choice([0, 150, 3_000]))))
+            calls.append(call(batcher.submit([number] * rng.choice([1, 1, 1, 2, 7, 50]), rng.choice([0, 150, 3_000]))))
             await asyncio.sleep(rng.choice([0, 0, 0.002]))
             if rng.random() < 0.1:
                 rng.choice(calls[-5:]).cancel()
         await asyncio.wait(calls)
-        await lane.close()
+        await batcher.close()
         return [batches, [one.cancelled() or one.result() for one in calls]]
 
     found = virtual_time.run(scenario())
     assert any(len(set(batch[0])) > 1 for batch in found[0])
-    monkeypatch.setattr(Lane, "_take_whole", lambda _: ([], 0, 0))
+    monkeypatch.setattr(Batcher, "_take_whole", lambda _: ([], 0, 0))
     assert virtual_time.run(scenario()) == found
 
 
@@ -109,16 +109,16 @@ def test_callers_who_call_again_and_again_share_every_round_trip() -> None:
                 await asyncio.sleep(0)
             return list(requests)
 
-        lane = Lane(run, PATIENT)
+        batcher = Batcher(run, PATIENT)
 
         async def caller(number: int) -> None:
             for _ in range(10):
-                assert await lane.submit([number]) == [number]
+                assert await batcher.submit([number]) == [number]
 
         await asyncio.gather(*map(caller, range(16)))
         assert sum(batches) == 160
         assert len(batches) <= 13, batches
-        await lane.close()
+        await batcher.close()
 
     virtual_time.run(scenario())
 
@@ -126,14 +126,14 @@ def test_callers_who_call_again_and_again_share_every_round_trip() -> None:
 def test_a_batch_is_filled_up_to_its_bound() -> None:
     async def scenario() -> None:
         flights = Flights()
-        lane = Lane(flights.run, lane_limits(batch_items=4, patience_s=60.0))
-        calls = [call(lane.submit([n] * size)) for n, size in enumerate([1, 2, 2, 1, 9])]
+        batcher = Batcher(flights.run, batcher_limits(batch_items=4, patience_s=60.0))
+        calls = [call(batcher.submit([n] * size)) for n, size in enumerate([1, 2, 2, 1, 9])]
         for number in range(4):
             await wait_for(lambda number=number: len(flights.batches) == number + 1)  # type: ignore[misc]
             flights.land(number)
         await asyncio.gather(*calls)
         assert flights.batches == [[0], [1, 1, 2, 2], [3], [4] * 9]
-        await lane.close()
+        await batcher.close()
 
     virtual_time.run(scenario())
 
@@ -141,19 +141,19 @@ def test_a_batch_is_filled_up_to_its_bound() -> None:
 def test_a_batch_is_filled_up_to_its_bytes() -> None:
     async def scenario() -> None:
         flights = Flights()
-        lane = Lane(flights.run, lane_limits(batch_bytes=100, patience_s=60.0))
-        calls = [call(lane.submit([n], size)) for n, size in enumerate([10, 60, 40, 1, 500, 5])]
+        batcher = Batcher(flights.run, batcher_limits(batch_bytes=100, patience_s=60.0))
+        calls = [call(batcher.submit([n], size)) for n, size in enumerate([10, 60, 40, 1, 500, 5])]
         for number in range(5):
             await wait_for(lambda number=number: len(flights.batches) == number + 1)  # type: ignore[misc]
             flights.land(number)
         await asyncio.gather(*calls)
         assert flights.batches == [[0], [1, 2], [3], [4], [5]], "one call may have more, but then goes alone"
-        await lane.close()
+        await batcher.close()
 
     virtual_time.run(scenario())
 
 
-def test_the_limits_of_lanes_come_from_the_configuration() -> None:
+def test_the_limits_of_batchers_come_from_the_configuration() -> None:
     assert settings_of(ClientConfig()) == ClientSettings()
     assert limits_of(CacheConfig()) == ReadLimits(), "the defaults of the configuration are those of the code"
 
@@ -178,7 +178,7 @@ def test_a_store_merges_by_its_settings() -> None:
             client_settings(), batch_items=7, batch_bytes=3 << 20, max_batches=2, patience_s=0.009, timeout_s=4.0
         )
         store = AsyncStore(MemoryNetwork().transport("client"), make_topology(), FixedSource(), settings=settings)
-        expected = lane_limits(batch_items=7, batch_bytes=3 << 20, max_batches=2, patience_s=0.009, max_wait_s=4.0)
+        expected = batcher_limits(batch_items=7, batch_bytes=3 << 20, max_batches=2, patience_s=0.009, max_wait_s=4.0)
         assert store._items._limits == store._pages._limits == expected
         assert store._writes._limits == replace(expected, piece_items=7, window_high=store._writes._limits.window_high)
         await store.close()
@@ -189,9 +189,9 @@ def test_a_store_merges_by_its_settings() -> None:
 def test_big_calls_fly_side_by_side_up_to_a_bound() -> None:
     async def scenario() -> None:
         flights = Flights()
-        lane = Lane(flights.run, lane_limits(batch_items=10, big_items=10, big_batches=3, patience_s=60.0))
-        calls = [call(lane.submit([n] * 10)) for n in range(5)]
-        await wait_for(lambda: lane.queued_items == 20)
+        batcher = Batcher(flights.run, batcher_limits(batch_items=10, big_items=10, big_batches=3, patience_s=60.0))
+        calls = [call(batcher.submit([n] * 10)) for n in range(5)]
+        await wait_for(lambda: batcher.queued_items == 20)
         assert len(flights.batches) == 3
         flights.land(1)
         await wait_for(lambda: len(flights.batches) == 4)
@@ -200,7 +200,7 @@ def test_big_calls_fly_side_by_side_up_to_a_bound() -> None:
         await wait_for(lambda: len(flights.batches) == 5)
         flights.land(4)
         await asyncio.gather(*calls)
-        await lane.close()
+        await batcher.close()
 
     virtual_time.run(scenario())
 
@@ -208,16 +208,16 @@ def test_big_calls_fly_side_by_side_up_to_a_bound() -> None:
 def test_a_slow_batch_does_not_hold_the_next_ones_back_for_long_and_their_number_is_bounded() -> None:
     async def scenario() -> None:
         flights = Flights()
-        lane = Lane(flights.run, lane_limits(patience_s=0.005, max_batches=2))
-        slow, quick, third = [call(lane.submit([n])) for n in range(1, 4)]
+        batcher = Batcher(flights.run, batcher_limits(patience_s=0.005, max_batches=2))
+        slow, quick, third = [call(batcher.submit([n])) for n in range(1, 4)]
         await wait_for(lambda: len(flights.batches) == 2)
         assert flights.batches == [[1], [2, 3]]
-        fourth = call(lane.submit([4]))
+        fourth = call(batcher.submit([4]))
         flights.land(1)
         assert await quick == [20] and await third == [30]
         assert not slow.done()
         await wait_for(lambda: len(flights.batches) == 3)
-        fifth = call(lane.submit([5]))
+        fifth = call(batcher.submit([5]))
         await asyncio.sleep(0.05)  # ten times the patience: the bound holds, whatever the time
         assert len(flights.batches) == 3
         for number in (0, 2):
@@ -225,7 +225,7 @@ def test_a_slow_batch_does_not_hold_the_next_ones_back_for_long_and_their_number
         await wait_for(lambda: len(flights.batches) == 4)
         flights.land(3)
         assert (await slow, await fourth, await fifth) == ([10], [40], [50])
-        await lane.close()
+        await batcher.close()
 
     virtual_time.run(scenario())
 
@@ -234,17 +234,17 @@ def test_a_slow_batch_does_not_hold_the_next_ones_back_for_long_and_their_number
 def test_a_full_queue_refuses_further_calls_as_unavailable_and_sends_nothing_of_them(limits: dict[str, int]) -> None:
     async def scenario() -> None:
         flights = Flights()
-        lane = Lane(flights.run, lane_limits(patience_s=60.0, **limits))
-        calls = [call(lane.submit([n], 10)) for n in range(4)]
-        await wait_for(lambda: lane.queued_items == 3)
+        batcher = Batcher(flights.run, batcher_limits(patience_s=60.0, **limits))
+        calls = [call(batcher.submit([n], 10)) for n in range(4)]
+        await wait_for(lambda: batcher.queued_items == 3)
         with pytest.raises(Unavailable, match="queue is full"):
-            await lane.submit([9], 10)
+            await batcher.submit([9], 10)
         flights.land(0)
         await wait_for(lambda: len(flights.batches) == 2)
         flights.land(1)
         await asyncio.gather(*calls)
         assert all(9 not in batch for batch in flights.batches)
-        await lane.close()
+        await batcher.close()
 
     virtual_time.run(scenario())
 
@@ -252,15 +252,15 @@ def test_a_full_queue_refuses_further_calls_as_unavailable_and_sends_nothing_of_
 def test_a_call_that_waits_too_long_is_surely_not_sent() -> None:
     async def scenario() -> None:
         flights = Flights()
-        lane = Lane(flights.run, lane_limits(patience_s=0.002, max_batches=1, max_wait_s=0.02))
-        first = call(lane.submit([1]))
+        batcher = Batcher(flights.run, batcher_limits(patience_s=0.002, max_batches=1, max_wait_s=0.02))
+        first = call(batcher.submit([1]))
         await wait_for(lambda: len(flights.batches) == 1)
         with pytest.raises(Unavailable, match="not sent"):
-            await lane.submit([2])
+            await batcher.submit([2])
         flights.land(0)
         assert await first == [10]
         assert flights.batches == [[1]]
-        await lane.close()
+        await batcher.close()
 
     virtual_time.run(scenario())
 
@@ -268,36 +268,36 @@ def test_a_call_that_waits_too_long_is_surely_not_sent() -> None:
 def test_a_cancelled_call_takes_back_what_was_not_sent_and_harms_no_other() -> None:
     async def scenario() -> None:
         flights = Flights()
-        lane = Lane(flights.run, PATIENT)
-        first, gone, stays = [call(lane.submit([n])) for n in range(1, 4)]
-        await wait_for(lambda: lane.queued_items == 2)
+        batcher = Batcher(flights.run, PATIENT)
+        first, gone, stays = [call(batcher.submit([n])) for n in range(1, 4)]
+        await wait_for(lambda: batcher.queued_items == 2)
         gone.cancel()
         flights.land(0)
         await wait_for(lambda: len(flights.batches) == 2)
         assert flights.batches[1] == [3]
         flights.land(1)
         assert (await first, await stays) == ([10], [30])
-        await lane.close()
+        await batcher.close()
 
     virtual_time.run(scenario())
 
 
-def test_an_error_of_a_batch_reaches_every_call_in_it_and_the_lane_goes_on() -> None:
+def test_an_error_of_a_batch_reaches_every_call_in_it_and_the_batcher_goes_on() -> None:
     async def scenario() -> None:
         flights = Flights()
-        lane = Lane(flights.run, PATIENT)
-        calls = [call(lane.submit([n])) for n in range(1, 4)]
-        await wait_for(lambda: lane.queued_items == 2)
+        batcher = Batcher(flights.run, PATIENT)
+        calls = [call(batcher.submit([n])) for n in range(1, 4)]
+        await wait_for(lambda: batcher.queued_items == 2)
         flights.gates[0].set_exception(ValueError("first"))
         await wait_for(lambda: len(flights.batches) == 2)
         flights.gates[1].set_exception(ValueError("second"))
         results = await asyncio.gather(*calls, return_exceptions=True)
         assert [str(result) for result in results] == ["first", "second", "second"]
-        later = call(lane.submit([7]))
+        later = call(batcher.submit([7]))
         await wait_for(lambda: len(flights.batches) == 3)
         flights.land(2)
         assert await later == [70]
-        await lane.close()
+        await batcher.close()
 
     virtual_time.run(scenario())
 
@@ -305,40 +305,42 @@ def test_an_error_of_a_batch_reaches_every_call_in_it_and_the_lane_goes_on() -> 
 def test_closing_fails_what_waits_ends_what_flies_and_refuses_what_comes() -> None:
     async def scenario() -> None:
         flights = Flights()
-        lane = Lane(flights.run, lane_limits(patience_s=0.002, max_batches=2))
-        calls = [call(lane.submit([1]))]
+        batcher = Batcher(flights.run, batcher_limits(patience_s=0.002, max_batches=2))
+        calls = [call(batcher.submit([1]))]
         await wait_for(lambda: len(flights.batches) == 1)
-        calls.append(call(lane.submit([2])))
+        calls.append(call(batcher.submit([2])))
         await wait_for(lambda: len(flights.batches) == 2)
-        calls.append(call(lane.submit([3])))
-        await wait_for(lambda: lane.queued_items == 1)
-        closing = call(lane.close(grace_s=0.02))
+        calls.append(call(batcher.submit([3])))
+        await wait_for(lambda: batcher.queued_items == 1)
+        closing = call(batcher.close(grace_s=0.02))
         with pytest.raises(Unavailable, match="closed"):
             await calls[2]
         await closing
         assert calls[1].cancelled()
         with pytest.raises(InvalidRequest, match="closed"):
-            await lane.submit([4])
+            await batcher.submit([4])
         flights.land(0)
         assert await calls[0] == [10]
 
     virtual_time.run(scenario())
 
 
-def test_groups_have_lanes_of_their_own_and_results_keep_their_order() -> None:
+def test_groups_have_batchers_of_their_own_and_results_keep_their_order() -> None:
     async def scenario() -> None:
         flights = Flights()
-        lanes = Lanes(flights.run, lambda requests: len(requests), lane_limits(queued_items=2, patience_s=60.0))
-        stuck = call(lanes.submit([0], [0]))
+        batchers = Batchers(
+            flights.run, lambda requests: len(requests), batcher_limits(queued_items=2, patience_s=60.0)
+        )
+        stuck = call(batchers.submit([0], [0]))
         await wait_for(lambda: len(flights.batches) == 1)
-        free = call(lanes.submit([1], [5]))
+        free = call(batchers.submit([1], [5]))
         await wait_for(lambda: len(flights.batches) == 2)
         flights.land(1)
         assert await free == [50], "a group in trouble delays no other"
 
-        full = call(lanes.submit([0, 0], [1, 2]))
-        await wait_for(lambda: lanes.figures() == {"queued_items": 2, "batches_in_flight": 1})
-        mixed = call(lanes.submit([1, 0, 2, 1], [6, 7, 8, 9]))
+        full = call(batchers.submit([0, 0], [1, 2]))
+        await wait_for(lambda: batchers.figures() == {"queued_items": 2, "batches_in_flight": 1})
+        mixed = call(batchers.submit([1, 0, 2, 1], [6, 7, 8, 9]))
         await wait_for(lambda: len(flights.batches) == 4)
         flights.land(2)
         flights.land(3)
@@ -349,6 +351,6 @@ def test_groups_have_lanes_of_their_own_and_results_keep_their_order() -> None:
         await wait_for(lambda: len(flights.batches) == 5)
         flights.land(4)
         assert (await stuck, await full) == ([0], [10, 20])
-        await lanes.close()
+        await batchers.close()
 
     virtual_time.run(scenario())
