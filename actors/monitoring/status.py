@@ -15,7 +15,7 @@ from typing import Any, cast
 import ray
 
 from ...cluster.base.node_names import ROUTER, is_node, tier_of
-from ...cluster.base.status.actors import ActorStatus, NamedProcess, ProcessFacts
+from ...cluster.base.status.actors import ActorStatus, NamedProcess, ProcessInfo
 from ...cluster.base.status.cluster import ClusterStatus, GroupStore
 from ...cluster.base.status.gateways import GatewayStatus
 from ...cluster.base.status.nodes import NodeStatus, is_node_status
@@ -202,7 +202,7 @@ def _helper_facts(namespace: str, names: Iterable[str]) -> list[NamedProcess]:
     for name in names:
         if (handle := find_actor(name, namespace)) is not None:
             with contextlib.suppress(TimeTierError):
-                facts: ProcessFacts = call_actor(handle, "process_facts", timeout_s=_ASK_S, who=name)
+                facts: ProcessInfo = call_actor(handle, "process_facts", timeout_s=_ASK_S, who=name)
                 found.append({"node": name, **facts})
     return found
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar, cast
 
-from ...cluster.base.status.actors import ProcessFacts
+from ...cluster.base.status.actors import ProcessInfo
 from ...cluster.version import release_facts
 from .environments import lost_environment
 from .ray_nodes import own_actor_id, own_machine
@@ -18,10 +18,10 @@ from .ray_nodes import own_actor_id, own_machine
 _STARTED_S = time.monotonic()  # each actor has a process of its own
 _RAY_THREADS = (b"client.poll", b"server.poll", b"worker.io", b"event_engine", b"task_event")
 
-S = TypeVar("S", bound=ProcessFacts)
+S = TypeVar("S", bound=ProcessInfo)
 
 
-def process_facts() -> ProcessFacts:
+def process_facts() -> ProcessInfo:
     """Return the facts of this process."""
     facts = {
         "machine": socket.gethostname(),
@@ -38,7 +38,7 @@ def process_facts() -> ProcessFacts:
     }
     if lost := lost_environment():
         facts["lost_environment"] = lost
-    return cast("ProcessFacts", facts)  # see below
+    return cast("ProcessInfo", facts)  # see below
 
 
 def with_process_facts(status: S) -> S:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from timetier import ConfigError, InvalidRequest
-from timetier.cluster.base.status.actors import ReleaseFacts
+from timetier.cluster.base.status.actors import ReleaseInfo
 from timetier.cluster.infra.folders import folder_identity as identity
 from timetier.cluster.infra.folders.folder_identity import Refused, open_identity
 from timetier.cluster.model.config.fields import closed_keys, gated_key
@@ -44,7 +44,7 @@ class NextConfig(Config):
 )
 @pytest.mark.parametrize("who", ["client", "command"])
 def test_only_neighbours_work_together(newest, in_force, admitted, who):
-    hello: ReleaseFacts = {"version": "9.9", "newest_cluster_version": newest, "cluster_version": in_force}
+    hello: ReleaseInfo = {"version": "9.9", "newest_cluster_version": newest, "cluster_version": in_force}
     if who in admitted:
         check_version(hello, is_client=who == "client")
     else:

@@ -139,7 +139,7 @@ def find_idle(
     return IdlePage(idle, [one.timeline for one in found if not one.is_sure], next_cursor)
 
 
-class _ReplicaFacts(NamedTuple):
+class _ReplicaInfo(NamedTuple):
     """What one replica says of a timeline, see `OwnersList`."""
 
     flags: int
@@ -161,8 +161,8 @@ class _Floor(NamedTuple):
     horizon: int
     is_doubted: bool
 
-    def is_met_by(self, facts: _ReplicaFacts) -> bool:
-        return facts.version >= self.version and facts.horizon >= self.horizon
+    def is_met_by(self, info: _ReplicaInfo) -> bool:
+        return info.version >= self.version and info.horizon >= self.horizon
 
 
 def _judge(
@@ -180,11 +180,11 @@ def _judge(
         version, horizon = max(f.version + bool(f.flags & IS_OPEN) for f in reported), max(f.horizon for f in reported)
         floor = _Floor(version, horizon, any(f.flags & IS_UNSURE for f in reported))
         usable = [one[name] for one in by_replica[:useful] if name in one]
-        facts = max(filter(floor.is_met_by, usable), key=attrgetter("written_us"), default=None)
-        if facts is None:
+        info = max(filter(floor.is_met_by, usable), key=attrgetter("written_us"), default=None)
+        if info is None:
             floors[name] = floor
         else:
-            listed[name] = _listed(name, _with_agreed_times(facts, reported, len(answers)), floor)
+            listed[name] = _listed(name, _with_agreed_times(info, reported, len(answers)), floor)
     return listed, floors
 
 
@@ -210,20 +210,20 @@ def _agreed(answers: list[OwnersList]) -> dict[bytes, ListedTimeline]:
 
 
 def _columns_of(answer: OwnersList) -> npt.NDArray[np.int64]:
-    """Return the first six fields of `_ReplicaFacts` as rows."""
+    """Return the first six fields of `_ReplicaInfo` as rows."""
     written = answer.written or bytes(len(answer.versions))
     columns = answer.versions, answer.horizons, answer.items, answer.newest, written
     return np.stack([np.frombuffer(answer.flags, np.uint8), *(np.frombuffer(one, "<i8") for one in columns)])
 
 
-def _with_agreed_times(facts: _ReplicaFacts, reported: list[_ReplicaFacts], majority: int) -> _ReplicaFacts:
+def _with_agreed_times(info: _ReplicaInfo, reported: list[_ReplicaInfo], majority: int) -> _ReplicaInfo:
     """Return the facts with the latest write time and the earliest clock of a majority that has the last entry.
 
     Without such a majority the write time is unknown: one replica's time may be wrong.
     """
-    times = [one.written_us for one in reported if one.version + bool(one.flags & IS_OPEN) >= facts.version]
-    written_us = max(times) if facts.written_us and len(times) >= majority else 0
-    return facts._replace(written_us=written_us, now_us=min(one.now_us for one in reported))
+    times = [one.written_us for one in reported if one.version + bool(one.flags & IS_OPEN) >= info.version]
+    written_us = max(times) if info.written_us and len(times) >= majority else 0
+    return info._replace(written_us=written_us, now_us=min(one.now_us for one in reported))
 
 
 def _part(view: View, query: AskOwners, width: int, end_bucket: int, only: BucketSet | None) -> Script[TimelineListing]:
@@ -303,9 +303,9 @@ def _ask_again(
             yield Sleep(pause_s)
         ask = _owners_query(AskOwners(query.table, b"", b"", b"", 0, list(floors), query.is_brief, query.only_versions))
         with suppress(Unavailable):
-            for name, facts in _facts_in((yield from ask(view, node)), floors).items():
-                if floors[name].is_met_by(facts):  # for a write time, the word of one replica is not enough
-                    found[name] = _listed(name, facts._replace(written_us=0), floors.pop(name))
+            for name, info in _facts_in((yield from ask(view, node)), floors).items():
+                if floors[name].is_met_by(info):  # for a write time, the word of one replica is not enough
+                    found[name] = _listed(name, info._replace(written_us=0), floors.pop(name))
     for name, floor in floors.items():
         found[name] = ListedTimeline(name, floor.version, 0, 0, True, False, floor.horizon)
 
@@ -314,12 +314,12 @@ def _owners_query(message: AskOwners) -> Query[OwnersList]:
     return Query(message, OwnersList, OF_CLIENTS, is_well_formed)
 
 
-def _facts_in(answer: OwnersList, wanted: Container[bytes]) -> dict[bytes, _ReplicaFacts]:
+def _facts_in(answer: OwnersList, wanted: Container[bytes]) -> dict[bytes, _ReplicaInfo]:
     """Return what an answer says of some timelines."""
     columns = answer.versions, answer.horizons, answer.items, answer.newest
     written = unpack_i64(answer.written) if answer.written else repeat(0)
-    facts = zip(answer.flags, *map(unpack_i64, columns), written, repeat(answer.now_us), strict=False)
-    return {name: _ReplicaFacts(*one) for name, one in zip(answer.timelines, facts, strict=True) if name in wanted}
+    info = zip(answer.flags, *map(unpack_i64, columns), written, repeat(answer.now_us), strict=False)
+    return {name: _ReplicaInfo(*one) for name, one in zip(answer.timelines, info, strict=True) if name in wanted}
 
 
 def is_well_formed(answer: OwnersList) -> bool:
@@ -329,8 +329,8 @@ def is_well_formed(answer: OwnersList) -> bool:
     return len(answer.flags) == count and all(len(column) == 8 * count for column in columns)
 
 
-def _listed(timeline: bytes, facts: _ReplicaFacts, floor: _Floor) -> ListedTimeline:
-    is_sure = not (floor.is_doubted or facts.flags & IS_UNSURE)
-    figures = facts.items, facts.newest, bool(facts.flags & HAS_MORE), is_sure, facts.horizon
-    use = bool(facts.flags & (HOLDS_ROWS | IS_PURGING)), facts.written_us, facts.now_us
-    return ListedTimeline(timeline, facts.version, *figures, *use)
+def _listed(timeline: bytes, info: _ReplicaInfo, floor: _Floor) -> ListedTimeline:
+    is_sure = not (floor.is_doubted or info.flags & IS_UNSURE)
+    figures = info.items, info.newest, bool(info.flags & HAS_MORE), is_sure, info.horizon
+    use = bool(info.flags & (HOLDS_ROWS | IS_PURGING)), info.written_us, info.now_us
+    return ListedTimeline(timeline, info.version, *figures, *use)

@@ -31,15 +31,15 @@ from ...model.messages import (
     ROWS,
     AskTimeline,
     BlockBytes,
-    BlockFacts,
+    BlockInfo,
     BlockRead,
     Failure,
     FilePiece,
     FileRead,
-    LinkFacts,
+    LinkInfo,
     Message,
-    TimelineFacts,
-    WindowFacts,
+    TimelineInfo,
+    WindowInfo,
 )
 from ...model.timelines.deleted_spans import DeletedSpan
 from ...model.timelines.heads import length_of
@@ -79,7 +79,7 @@ class _ReplicaReports:
 
     group: int
     order: list[str]
-    facts: dict[str, TimelineFacts]
+    facts: dict[str, TimelineInfo]
     reasons: dict[str, str]
     verdict: Verdict
     best: str
@@ -91,7 +91,7 @@ class _ColdReads:
 
     copies: dict[tuple[str, int], list[CopyView]] = field(default_factory=dict)
     rows: list[ColdRow] = field(default_factory=list)
-    unread: list[BlockFacts] = field(default_factory=list)
+    unread: list[BlockInfo] = field(default_factory=list)
     silent: dict[str, Message | CallFailed] = field(default_factory=dict)  # node or store failed: not asked again
 
     def ask(
@@ -205,11 +205,11 @@ def _to_erase(
     view: View,
     timeline: bytes,
     reports: _ReplicaReports,
-    windows: Sequence[WindowFacts],
-    links: Sequence[LinkFacts],
+    windows: Sequence[WindowInfo],
+    links: Sequence[LinkInfo],
     cold: _ColdReads,
 ) -> Script[ErasureView]:
-    def read(link: LinkFacts, block: BlockFacts) -> Script[DecodedBlock | None]:
+    def read(link: LinkInfo, block: BlockInfo) -> Script[DecodedBlock | None]:
         for node in view.routing.cold_order(bucket_of(timeline), link.window_start, link.cold_group):
             (answer,) = yield from cold.ask([node], BlockRead(block.file, block.offset, block.length, block.crc))
             if isinstance(answer, BlockBytes) and _copy_read(node, block, answer).state == INTACT:
@@ -248,7 +248,7 @@ def _ask_replicas(view: View, timeline: bytes, window: int, low: bytes, high: by
     group, order = view.routing.storage_group_of(bucket_of(timeline)), view.routing.storage_order(timeline)
     message = AskTimeline(timeline, window, ROWS if high else NO_ROWS, low, high)
     answers = yield from call_each(order, message, _PATIENCE)
-    facts = {node: answer for node, answer in answers.items() if isinstance(answer, TimelineFacts)}
+    facts = {node: answer for node, answer in answers.items() if isinstance(answer, TimelineInfo)}
     reasons = {node: reason_of(answer) for node, answer in answers.items() if node not in facts}
     votes = Votes(len(order))
     for node, its in facts.items():
@@ -264,18 +264,18 @@ def _ask_replicas(view: View, timeline: bytes, window: int, low: bytes, high: by
 
 def _counts(
     view: View, timeline: bytes, window: int, reports: _ReplicaReports
-) -> Script[tuple[list[WindowFacts], list[LinkFacts], int, bool]]:
+) -> Script[tuple[list[WindowInfo], list[LinkInfo], int, bool]]:
     """Count rows by window and list links, on the most advanced replica that keeps responding.
 
     Returns (windows, links, number of links left out, whether windows are missing). Raises Unavailable.
     """
 
-    def count(view: View, node: str) -> Script[tuple[list[WindowFacts], list[LinkFacts], int, bool]]:
-        windows: list[WindowFacts] = []
-        pages: list[TimelineFacts] = []
+    def count(view: View, node: str) -> Script[tuple[list[WindowInfo], list[LinkInfo], int, bool]]:
+        windows: list[WindowInfo] = []
+        pages: list[TimelineInfo] = []
         low = b""
         for _ in range(MAX_ANSWERS):
-            answer = yield from Query(AskTimeline(timeline, window, COUNTS, low), TimelineFacts, _PATIENCE)(view, node)
+            answer = yield from Query(AskTimeline(timeline, window, COUNTS, low), TimelineInfo, _PATIENCE)(view, node)
             pages.append(answer)
             _append(windows, answer.windows)
             if not answer.next:
@@ -291,7 +291,7 @@ def _counts(
         raise NotServed(f"the rows of the timeline can't be counted: {error.message}") from None
 
 
-def _append(windows: list[WindowFacts], more: Sequence[WindowFacts]) -> None:
+def _append(windows: list[WindowInfo], more: Sequence[WindowInfo]) -> None:
     """Append the windows of the next response; its first one may continue the last one."""
     for window in more:
         if windows and windows[-1].start == window.start:
@@ -331,7 +331,7 @@ def _replica_view(node: str, reports: _ReplicaReports, with_rows: bool) -> Repli
     return ReplicaView(node, LAGS, facts.chosen, is_open, rows, f"{known - facts.chosen} entries behind")
 
 
-def _window_view(window: WindowFacts) -> WindowView:
+def _window_view(window: WindowInfo) -> WindowView:
     return WindowView(
         window.start,
         window.end,
@@ -350,7 +350,7 @@ def _window_view(window: WindowFacts) -> WindowView:
 
 
 def _read_blocks(
-    view: View, timeline: bytes, owner: bytes, links: Sequence[LinkFacts], low: bytes, high: bytes, cold: _ColdReads
+    view: View, timeline: bytes, owner: bytes, links: Sequence[LinkInfo], low: bytes, high: bytes, cold: _ColdReads
 ) -> Script[None]:
     """Read the blocks that may hold items between the bounds, each copy of them."""
     wanted = [
@@ -380,7 +380,7 @@ def _read_blocks(
     cold.unread += [block for _, block in wanted[MAX_ITEM_BLOCKS:]]
 
 
-def _copy_read(node: str, block: BlockFacts, answer: Message | CallFailed) -> CopyView:
+def _copy_read(node: str, block: BlockInfo, answer: Message | CallFailed) -> CopyView:
     """Return the state of a copy whose bytes were requested."""
     if isinstance(answer, BlockBytes):
         if len(answer.data) == block.length and google_crc32c.value(answer.data) == block.crc:
@@ -392,7 +392,7 @@ def _copy_read(node: str, block: BlockFacts, answer: Message | CallFailed) -> Co
     return CopyView(node, NO_ANSWER, None, reason_of(answer))
 
 
-def _find_files(view: View, timeline: bytes, links: Sequence[LinkFacts], cold: _ColdReads) -> Script[None]:
+def _find_files(view: View, timeline: bytes, links: Sequence[LinkInfo], cold: _ColdReads) -> Script[None]:
     """Ask whether each copy of each file exists, and on which disk."""
     topology = view.routing.topology
     blocks = [block for link in links for block in link.blocks]
@@ -421,7 +421,7 @@ def _copy_found(node: str, answer: Message | CallFailed, url: str) -> CopyView:
     return CopyView(node, NO_ANSWER, None, reason_of(answer), url)
 
 
-def _link_view(link: LinkFacts, horizon: int, cold: _ColdReads) -> LinkView:
+def _link_view(link: LinkInfo, horizon: int, cold: _ColdReads) -> LinkView:
     blocks = [
         BlockView(b.file, b.offset, b.length, b.crc, b.rows, cold.copies.get((b.file, b.offset), []))
         for b in link.blocks
@@ -439,7 +439,7 @@ def _link_view(link: LinkFacts, horizon: int, cold: _ColdReads) -> LinkView:
     )
 
 
-def _keys_of(best: TimelineFacts, cold: _ColdReads, low: bytes, item_id: bytes | None) -> list[bytes]:
+def _keys_of(best: TimelineInfo, cold: _ColdReads, low: bytes, item_id: bytes | None) -> list[bytes]:
     """Return the keys of the existing items; if there are none, the key requested, or that of an item without an id."""
     keys = sorted({row.key for row in best.rows} | {row.key for row in cold.rows})
     if keys:

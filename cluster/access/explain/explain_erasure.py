@@ -15,12 +15,12 @@ from ...model.keys import bucket_of, split_timeline, timestamp_floor
 from ...model.messages import (
     POINT,
     AskOverlay,
-    BlockFacts,
+    BlockInfo,
     Check,
     Checked,
-    LinkFacts,
+    LinkInfo,
     Overlay,
-    TimelineFacts,
+    TimelineInfo,
     pack_i64,
     pack_u32,
     unpack_i64,
@@ -32,7 +32,7 @@ from .explanation import ErasureView
 MAX_BLOCKS = 32  # blocks that are read at most
 _PATIENCE = Patience(10.0, quiet_s=1.0)
 
-ReadBlock = Callable[[LinkFacts, BlockFacts], Script[DecodedBlock | None]]
+ReadBlock = Callable[[LinkInfo, BlockInfo], Script[DecodedBlock | None]]
 
 
 class _Record(msgspec.Struct):
@@ -43,8 +43,8 @@ class _Record(msgspec.Struct):
 
 def hidden_in_blocks(
     timeline: bytes,
-    facts: TimelineFacts,
-    links: Sequence[LinkFacts],
+    facts: TimelineInfo,
+    links: Sequence[LinkInfo],
     newer: Mapping[bytes, int] | None,
     read: ReadBlock,
 ) -> Script[ErasureView]:
@@ -77,7 +77,7 @@ def hidden_in_blocks(
     return ErasureView(cold_rows=rows, cold_files=sorted(files), unread_blocks=unread)
 
 
-def _may_be_deleted(link: LinkFacts, block: BlockFacts, facts: TimelineFacts) -> bool:
+def _may_be_deleted(link: LinkInfo, block: BlockInfo, facts: TimelineInfo) -> bool:
     """Return whether the block was made before a bulk deletion that may affect it."""
     up_to = max([facts.wiped, *(one.version for one in facts.deleted_spans if one.meets(block.low, block.high))])
     return up_to > 0 and max((version for version, _, _ in link.rules), default=0) <= up_to

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from ...base.support import formatting
 from ...model.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, split_item_key
-from ...model.messages import DELETE, BlockFacts, RowFacts, TimelineFacts
+from ...model.messages import DELETE, BlockInfo, RowInfo, TimelineInfo
 from ...model.placement.topology import TablePolicy
 from .explanation import (
     ABSENT,
@@ -55,10 +55,10 @@ class _BulkDeletion(NamedTuple):
 
 def item_view(
     key: bytes,
-    facts: Mapping[str, TimelineFacts],
+    facts: Mapping[str, TimelineInfo],
     best: str,
     cold_rows: Sequence[ColdRow],
-    blocks: Sequence[tuple[BlockFacts, list[CopyView]]],
+    blocks: Sequence[tuple[BlockInfo, list[CopyView]]],
     policy: TablePolicy,
     now_us: int,
     has_unread: bool,
@@ -101,7 +101,7 @@ def item_view(
     )
 
 
-def _bulk_deletion(key: bytes, facts: TimelineFacts) -> _BulkDeletion:
+def _bulk_deletion(key: bytes, facts: TimelineInfo) -> _BulkDeletion:
     """Return the latest bulk deletion that covers the item."""
     erased = max([one.version for one in facts.deleted_spans if one.covers(key)], default=0)
     if erased > facts.wiped:
@@ -112,7 +112,7 @@ def _bulk_deletion(key: bytes, facts: TimelineFacts) -> _BulkDeletion:
 
 def _judge(
     timestamp: int,
-    hot: Sequence[RowFacts],
+    hot: Sequence[RowInfo],
     cold: Sequence[ColdRow],
     deletion: _BulkDeletion,
     horizon: int,
@@ -154,9 +154,7 @@ def _judge(
     return _ItemState(tier, LIVE, f"version {in_cold} is in a block")
 
 
-def _rows(
-    hot: Sequence[RowFacts], cold: Sequence[ColdRow], found: _ItemState, deletion: _BulkDeletion
-) -> list[RowView]:
+def _rows(hot: Sequence[RowInfo], cold: Sequence[ColdRow], found: _ItemState, deletion: _BulkDeletion) -> list[RowView]:
     """Return all versions, newest first; of two copies of one version the storage tier's comes first."""
     rows = [
         (row.version, 0, RowView(row.version, row.written, _KINDS.get(row.kind, "put"), row.size, STORAGE, ""))
@@ -181,7 +179,7 @@ def _with_fate(row: RowView, newest: int, found: _ItemState, deletion: _BulkDele
     return RowView(row.version, row.written_us, row.kind, row.size_bytes, row.place, fate)
 
 
-def _not_evicted(key: bytes, facts: Mapping[str, TimelineFacts], cold: Sequence[ColdRow]) -> list[str]:
+def _not_evicted(key: bytes, facts: Mapping[str, TimelineInfo], cold: Sequence[ColdRow]) -> list[str]:
     """Return nodes that still have rows whose version a block contains or supersedes."""
     if not cold:
         return []

@@ -105,7 +105,7 @@ class LinkView:
 @pickled_by_former_path
 @dataclass(frozen=True, slots=True)
 class WindowView:
-    """Rows of the owner in the storage tier within one window; see `messages.WindowFacts`."""
+    """Rows of the owner in the storage tier within one window; see `messages.WindowInfo`."""
 
     start: int
     end: int

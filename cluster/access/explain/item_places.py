@@ -16,7 +16,7 @@ from ...infra.scripting.replicas import Patience
 from ...infra.scripting.view import View
 from ...model.blocks.block import DecodedBlock, decode_block
 from ...model.keys import item_key, split_item_key, timeline_key, timestamp_floor
-from ...model.messages import COUNTS, ROWS, AskTimeline, BlockBytes, BlockFacts, BlockRead, LinkFacts, TimelineFacts
+from ...model.messages import COUNTS, ROWS, AskTimeline, BlockBytes, BlockInfo, BlockRead, LinkInfo, TimelineInfo
 from ...model.timelines.deleted_spans import is_deleted
 from ...model.timelines.packed_items import Item
 from .explain_erasure import newer_rows
@@ -54,49 +54,49 @@ def find_places(view: View, found: Explanation, items: Sequence[Item]) -> Script
     whole, *answers = yield [_PATIENCE.call(view, node, query) for query in (counts, *queries)]
     in_blocks: set[tuple[bytes, int]] = set()
     if (
-        isinstance(whole, TimelineFacts)
+        isinstance(whole, TimelineInfo)
         and whole.links
         and (newer := (yield from newer_rows(node, timeline))) is not None
     ):
         in_blocks = yield from _read_windows(view, found, whole, newer, places)
-    for item, key, facts in zip(items, keys, answers, strict=True):
-        if not isinstance(facts, TimelineFacts) or facts.chosen < item.version:
+    for item, key, info in zip(items, keys, answers, strict=True):
+        if not isinstance(info, TimelineInfo) or info.chosen < item.version:
             continue
-        versions = [row.version for row in facts.rows if row.key == key]
+        versions = [row.version for row in info.rows if row.key == key]
         if item.version in versions:
             places.tiers[item.timestamp, item.id] = BOTH if (key, item.version) in in_blocks else STORAGE
-        elif facts.links and max(versions, default=0) < item.version:  # else it was changed meanwhile
+        elif info.links and max(versions, default=0) < item.version:  # else it was changed meanwhile
             places.tiers[item.timestamp, item.id] = COLD
     return places
 
 
 def _read_windows(
-    view: View, found: Explanation, facts: TimelineFacts, newer: Mapping[bytes, int], places: Places
+    view: View, found: Explanation, info: TimelineInfo, newer: Mapping[bytes, int], places: Places
 ) -> Script[set[tuple[bytes, int]]]:
     """Fill `places.sunk`. Return key and version of the items that were read. `newer`: see `newer_rows`."""
-    links: list[LinkFacts] = []
-    for link in facts.links:
-        if link.window_end > facts.horizon and sum(len(one.blocks) for one in (*links, link)) <= MAX_BLOCKS:
+    links: list[LinkInfo] = []
+    for link in info.links:
+        if link.window_end > info.horizon and sum(len(one.blocks) for one in (*links, link)) <= MAX_BLOCKS:
             links.append(link)
     decoded = yield from _read_blocks(view, found.bucket, links)
-    floor, seen = timestamp_floor(facts.horizon), set()
+    floor, seen = timestamp_floor(info.horizon), set()
     for link in links:
         if all((block.file, block.offset) in decoded for block in link.blocks):
             timestamps = places.sunk.setdefault(link.window_start, [])
             for block in link.blocks:
                 keys, _, versions, _ = decoded[block.file, block.offset].rows_of(found.owner, block.low, block.high)
                 for key, version in zip(keys, versions, strict=True):
-                    is_gone = key < floor or is_deleted(facts.wiped, facts.deleted_spans, key, version)
+                    is_gone = key < floor or is_deleted(info.wiped, info.deleted_spans, key, version)
                     if not is_gone and version >= newer.get(key, 0):
                         seen.add((key, version))
                         timestamps.append(split_item_key(key)[0])
     return seen
 
 
-def _read_blocks(view: View, bucket: int, links: Sequence[LinkFacts]) -> Script[dict[tuple[str, int], DecodedBlock]]:
+def _read_blocks(view: View, bucket: int, links: Sequence[LinkInfo]) -> Script[dict[tuple[str, int], DecodedBlock]]:
     """Return the blocks that some cold node has intact, by file and offset."""
     decoded: dict[tuple[str, int], DecodedBlock] = {}
-    wanted: list[tuple[LinkFacts, BlockFacts, Sequence[str]]] = [
+    wanted: list[tuple[LinkInfo, BlockInfo, Sequence[str]]] = [
         (link, block, view.routing.cold_order(bucket, link.window_start, link.cold_group))
         for link in links
         for block in link.blocks

@@ -9,7 +9,7 @@ SERVING_STATES = frozenset({SERVING, "voting"})
 """States of a working node: `voting` for storage replicas, `serving` for others."""
 
 
-class ReleaseFacts(TypedDict, total=False):
+class ReleaseInfo(TypedDict, total=False):
     """The release that a process runs. `cluster/version.py` explains cluster versions."""
 
     version: str  # such as "0.4.1"
@@ -17,7 +17,7 @@ class ReleaseFacts(TypedDict, total=False):
     cluster_version: int | None  # the version in force, if the process knows it
 
 
-class ProcessFacts(ReleaseFacts, total=False):
+class ProcessInfo(ReleaseInfo, total=False):
     """An actor's process and machine."""
 
     machine: str  # the host name
@@ -33,7 +33,7 @@ class ProcessFacts(ReleaseFacts, total=False):
     tasks: list[TaskStatus]  # its background work
 
 
-class ActorProcess(ProcessFacts, total=False):
+class ActorProcess(ProcessInfo, total=False):
     """The result of the method `process_facts`, which every actor has."""
 
     reserved_cpus: int  # processors that Ray keeps free for it
@@ -54,7 +54,7 @@ class Restarts(TypedDict, total=False):
     last_end: ProcessEnd | None  # None before the first restart
 
 
-class NamedProcess(ProcessFacts):
+class NamedProcess(ProcessInfo):
     """The facts of a process, with the name of its actor."""
 
     node: str  # such as "router", "storage-0-2" or "gateway-0"

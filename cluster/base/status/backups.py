@@ -7,7 +7,7 @@ REPORT_PERIOD_S = 5.0  # how often a running backup sends an update
 KEPT_BACKUPS = 10  # that the Router and the dashboard remember
 
 
-class BackupFacts(TypedDict):
+class BackupInfo(TypedDict):
     """The state and the progress of a backup."""
 
     name: str
@@ -21,14 +21,14 @@ class BackupFacts(TypedDict):
     took_s: NotRequired[float]  # so far; release 0.9 does not report it
 
 
-class BackupUpdate(BackupFacts):
+class BackupUpdate(BackupInfo):
     """What the process that takes a backup sends to the Router and to the dashboard."""
 
     run: str  # the Router's name for a scheduled backup; "" for a manual backup
     began_at: float
 
 
-class LoggedBackup(BackupFacts):
+class LoggedBackup(BackupInfo):
     """A backup in the dashboard's history."""
 
     began_at: float  # by the clock of its own process: this tells two attempts under one name apart

@@ -3,7 +3,7 @@
 from typing import NotRequired, Required, TypedDict, TypeGuard
 
 from ..node_names import is_node
-from .actors import ActorStatus, ReleaseFacts
+from .actors import ActorStatus, ReleaseInfo
 from .cold import DiskStatus, FileChecks, ObjectStoreStatus
 from .storage import (
     CapacityStatus,
@@ -157,7 +157,7 @@ class NodeStatus(ActorStatus, CacheStatus, StorageStatus, ColdStatus, total=Fals
     slow_calls: list[SlowCall]
 
 
-class StartOutcome(ReleaseFacts):
+class StartOutcome(ReleaseInfo):
     """The result of `NodeActor.settled`: the state that a starting node has reached."""
 
     state: str

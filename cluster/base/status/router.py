@@ -3,13 +3,13 @@
 from collections.abc import Sequence
 from typing import NotRequired, TypedDict
 
-from .actors import ActorStatus, ReleaseFacts
+from .actors import ActorStatus, ReleaseInfo
 from .backups import BackupStatus
 from .consumers import GroupLag
 from .sink_runs import SinkRun, SinkStatus
 
 
-class RouterGreeting(ReleaseFacts):
+class RouterGreeting(ReleaseInfo):
     """The result of `Router.hello`, the first call of every client and command."""
 
     reason: str  # why the Router does not serve, or ""

@@ -31,7 +31,7 @@ _LONGEST_PAUSE_MS = 1_000
 _KEEPALIVE = (("TCP_KEEPIDLE", 4), ("TCP_KEEPINTVL", 1), ("TCP_KEEPCNT", 3))  # seconds, seconds, probes
 
 
-class _Facts(NamedTuple):
+class _Info(NamedTuple):
     """The kernel's statistics of a connection.
 
     `probes`, `unacknowledged`: packets without a response so far. `data_ms`, `answer_ms`: since the last data, and the
@@ -97,9 +97,9 @@ class SilenceMonitor:
             self._check_later()
 
 
-def _facts(sock: socket.socket) -> _Facts:
+def _facts(sock: socket.socket) -> _Info:
     info = sock.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _INFO.size)
-    return _Facts._make(_INFO.unpack(info.ljust(_INFO.size, b"\0")))  # old kernels return less
+    return _Info._make(_INFO.unpack(info.ljust(_INFO.size, b"\0")))  # old kernels return less
 
 
 def _probe_often(sock: socket.socket) -> None:

@@ -124,7 +124,7 @@ class AskRestore(Message):
     """Restore: request for the node's progress."""
 
 
-class RestoreFacts(Message):
+class RestoreInfo(Message, tag="RestoreFacts"):
     """Response to `AskRestore`.
 
     `restore`, `phase`: of the restore in the node's topology ("" for none). `begun`: the restore whose durable marker

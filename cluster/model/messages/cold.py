@@ -130,7 +130,7 @@ class FileInfo(Message):
     file: str
 
 
-class FileFacts(Message):
+class FileDetails(Message, tag="FileFacts"):
     """Response to `FileInfo`.
 
     `table`: of the rows; `buckets`: uint32, increasing; `blocks`: their number, and `block_bytes`: their total size.

@@ -27,7 +27,7 @@ class AskTimeline(Message):
     high: bytes = b""
 
 
-class BlockFacts(Part):
+class BlockInfo(Part):
     """A block that may have rows of the owner. Fields: see `Block` in `blocks/link.py`."""
 
     file: str
@@ -39,7 +39,7 @@ class BlockFacts(Part):
     high: bytes
 
 
-class LinkFacts(Part):
+class LinkInfo(Part):
     """A cold link whose owners include the timeline's. `rows`, `raw_bytes`: of the whole link, all owners.
 
     `rules`: (version, event_before, written_before) by which rows of the owner may be evicted.
@@ -53,11 +53,11 @@ class LinkFacts(Part):
     rows: int
     raw_bytes: int
     rules: list[tuple[int, int, int]]
-    blocks: list[BlockFacts]
+    blocks: list[BlockInfo]
     cold_group: int = BY_THE_MAP  # as in the link
 
 
-class WindowFacts(Part):
+class WindowInfo(Part):
     """Rows of one timeline in the storage tier, with start <= timestamp < end.
 
     `items`: visible ones; `tombstones`: deletions that still mask something, or wait for the sink; `hidden`: rows that
@@ -77,7 +77,7 @@ class WindowFacts(Part):
     last_written: int
 
 
-class RowFacts(Part):
+class RowInfo(Part):
     """One row of the storage tier. `written`: microseconds since 1970; `size`: bytes of the value."""
 
     key: bytes
@@ -87,7 +87,7 @@ class RowFacts(Part):
     size: int
 
 
-class TimelineFacts(Message):
+class TimelineInfo(Message, tag="TimelineFacts"):
     """Response to `AskTimeline`, from one instant of this replica; other replicas may differ.
 
     `chosen`, `wiped`, `horizon`: as in `Checked`. `open`: the ballot at which entry chosen+1 is accepted, `NO_BALLOT`
@@ -101,10 +101,10 @@ class TimelineFacts(Message):
     wiped: int
     horizon: int
     system_version: int
-    links: list[LinkFacts]
+    links: list[LinkInfo]
     links_left_out: int
-    windows: list[WindowFacts]
-    rows: list[RowFacts]
+    windows: list[WindowInfo]
+    rows: list[RowInfo]
     next: bytes
     deleted_spans: DeletedSpans = ()
 

@@ -16,7 +16,7 @@ from ...infra.transports.base import Reply
 from ...model.blocks.block import FileIndex, checksum
 from ...model.blocks.block_cache import BlockCache
 from ...model.blocks.open_block import OpenBlock
-from ...model.messages import DISK_LEAVES, BlockBytes, BlockRead, Disks, FileFacts, Files, Message, pack_i64, pack_u32
+from ...model.messages import DISK_LEAVES, BlockBytes, BlockRead, Disks, FileDetails, Files, Message, pack_i64, pack_u32
 from ...model.placement.topology import Topology
 from .file_store import FileEntry
 
@@ -214,8 +214,8 @@ def listing_of(entries: Sequence[FileEntry], more: bool) -> Files:
     )
 
 
-def facts_of(size: int, disk: int, index: FileIndex) -> FileFacts:
+def facts_of(size: int, disk: int, index: FileIndex) -> FileDetails:
     """Return the response to `FileInfo`."""
     buckets = sorted({entry.bucket for entry in index.blocks})
     block_bytes = sum(block.length for block in index.blocks)
-    return FileFacts(size, disk, index.table, pack_u32(buckets), len(index.blocks), block_bytes)
+    return FileDetails(size, disk, index.table, pack_u32(buckets), len(index.blocks), block_bytes)

@@ -39,7 +39,7 @@ from ...model.messages import (
     DiskList,
     DiskReplace,
     DiskRetry,
-    FileFacts,
+    FileDetails,
     FileInfo,
     FileList,
     FilePaths,
@@ -398,7 +398,7 @@ class ColdService(BaseColdService):
             self.counters.add("files_written")
         return FileWritten(size, crc)
 
-    async def _describe(self, store: FileStore, message: FileInfo) -> FileFacts:
+    async def _describe(self, store: FileStore, message: FileInfo) -> FileDetails:
         try:
             stored, index = await self._on_disk_of(self._reads, store, message.file, lambda: store.index(message.file))
         except Corrupt as error:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ...errors import Unavailable
 from ...model.messages import (
-    RestoreFacts,
+    RestoreInfo,
 )
 from ...model.placement.topology import BEGINNING, Topology
 from ..replica.replica import Replica
@@ -49,10 +49,8 @@ class RestoreGate:
         return restoring.phase == BEGINNING
 
     @staticmethod
-    def facts(topology: Topology, replica: Replica) -> RestoreFacts:
+    def facts(topology: Topology, replica: Replica) -> RestoreInfo:
         """Return the state of the restore at this node."""
         restoring = topology.restoring
         restore, phase = (restoring.restore, restoring.phase) if restoring is not None else ("", "")
-        return RestoreFacts(
-            restore, phase, replica.restores.marker.restore, replica.restores.is_empty(), topology.epoch
-        )
+        return RestoreInfo(restore, phase, replica.restores.marker.restore, replica.restores.is_empty(), topology.epoch)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from operator import itemgetter
 from typing import Any, cast
 
-from ...base.status.backups import KEPT_BACKUPS, BackupFacts, LoggedBackup
+from ...base.status.backups import KEPT_BACKUPS, BackupInfo, LoggedBackup
 from ...base.status.job_states import FAILED, INTERRUPTED, RUNNING, SUCCEEDED
 
 _SILENT_S = 60.0
@@ -52,7 +52,7 @@ class BackupLog:
         self._backups = sorted([*others, backup], key=itemgetter("began_at"))[-KEPT_BACKUPS:]
         return backup in self._backups and not (known and known["state"] == backup["state"])
 
-    def _find(self, report: BackupFacts, began_at: float | None) -> LoggedBackup | None:
+    def _find(self, report: BackupInfo, began_at: float | None) -> LoggedBackup | None:
         for one in self._backups:
             if (one["name"], one["place"]) == (report["name"], report["place"]) and began_at in (None, one["began_at"]):
                 return one
@@ -83,7 +83,7 @@ def _loaded(stored: Mapping[str, Any]) -> LoggedBackup:
     }
 
 
-def _checked(report: Mapping[str, object]) -> BackupFacts:
+def _checked(report: Mapping[str, object]) -> BackupInfo:
     """Return the known fields of a report. Raises ValueError if one has another type, or there is no name or state."""
     checked: dict[str, object] = {}
     for name in (*_TEXTS, *(figure for figure in _FIGURES if figure in report)):
@@ -94,4 +94,4 @@ def _checked(report: Mapping[str, object]) -> BackupFacts:
         checked[name] = value[:_LONGEST_TEXT] if isinstance(value, str) else value
     if not checked["name"] or checked["state"] not in (RUNNING, SUCCEEDED, FAILED, INTERRUPTED):
         raise ValueError("a report of a backup needs `name`, and `state`: running, succeeded, failed or interrupted")
-    return cast(BackupFacts, checked)
+    return cast(BackupInfo, checked)

@@ -30,7 +30,7 @@ from ...model.messages import (
     DiskList,
     Disks,
     Failure,
-    FileFacts,
+    FileDetails,
     FileInfo,
     FileList,
     FileRemove,
@@ -283,7 +283,7 @@ def _footers_in_store(run: SinkRun, group: int, names: Sequence[str]) -> Script[
     found: dict[str, InspectedFile | None] = {}
     for start in range(0, len(names), _FILES_AT_ONCE):
         part = names[start : start + _FILES_AT_ONCE]
-        answers = yield from ask_store(run, group, [FileInfo(name) for name in part], FileFacts)
+        answers = yield from ask_store(run, group, [FileInfo(name) for name in part], FileDetails)
         for name, answer in zip(part, answers, strict=True):
             file = "" if answer is None else (yield from _footer(run, name, [run.url_of(group)], answer))
             if not isinstance(file, str):
@@ -302,7 +302,7 @@ def _footer(run: SinkRun, name: str, nodes: Sequence[str], answer: object) -> Sc
     for at, node in enumerate(nodes):
         if at:
             (answer,) = yield [Call(node, FileInfo(name), run.settings.call_timeout_s)]
-        if isinstance(answer, FileFacts):
+        if isinstance(answer, FileDetails):
             return InspectedFile(answer.table, answer.size, answer.block_bytes, unpack_u32(answer.buckets))
         damage = answer.fields.get("reason") if isinstance(answer, Failure) and answer.kind == "Corrupt" else None
         is_final &= damage is not None

@@ -127,7 +127,7 @@ _SEEK_ROWS = 8  # cost of a seek, in rows scanned
 _BULK_ROWS = 4  # that cost as much as one of these, if they are read in bulk
 _KIND_AT = ROW_HEAD_BYTES - 1  # of a row
 
-_Facts = tuple[bytes, int, int, int, int, int, int]  # a timeline, and what the columns of `OwnersList` say of it
+_Info = tuple[bytes, int, int, int, int, int, int]  # a timeline, and what the columns of `OwnersList` say of it
 
 
 class _Place(NamedTuple):
@@ -144,7 +144,7 @@ class OwnerLists(BulkAnswer):
     def __init__(self, core: Core, links: LinkIndex) -> None:
         super().__init__(core)
         self._links = links
-        self._found: list[_Facts] = []
+        self._found: list[_Info] = []
         self._after = self._size = 0
         self._cost = 0  # in rows scanned
 
@@ -220,7 +220,7 @@ class OwnerLists(BulkAnswer):
                 answer.waiting_us = max(1, core.kept.oldest_us())
         return answer
 
-    def _add(self, found: Iterable[_Facts], states: Sequence[State]) -> None:
+    def _add(self, found: Iterable[_Info], states: Sequence[State]) -> None:
         """Add timelines, but not those that have never had an entry."""
         self._found += [facts for facts in found if facts[1] or facts[2] & IS_OPEN]
         self._after = max(self._after, last_batch(states))
@@ -262,7 +262,7 @@ class OwnerLists(BulkAnswer):
         self._add([self._brief_facts(place, *next(timelines), firsts.get(key)) for place, key in places], states)
         self._cost += 2 * _SEEK_ROWS * len(keys)
 
-    def _brief_facts(self, place: _Place, timeline: Timeline, last_record: bytes | None, first: bytes | None) -> _Facts:
+    def _brief_facts(self, place: _Place, timeline: Timeline, last_record: bytes | None, first: bytes | None) -> _Info:
         """`first`: the name of its first row in the storage tier."""
         core, key = self.core, timeline.key
         core.isolation.subject = key
@@ -332,7 +332,7 @@ def _open_flag(state: State) -> int:
     return IS_OPEN if isinstance(state, Timeline) and state.accepted != NO_BALLOT else 0
 
 
-def _counted_facts(place: _Place, key: bytes, state: State, items: int, newest: int, has_more: bool) -> _Facts:
+def _counted_facts(place: _Place, key: bytes, state: State, items: int, newest: int, has_more: bool) -> _Info:
     """Return the facts about a timeline, given its items in the storage tier."""
     flags = place.flags | _open_flag(state)
     if has_more or items > ITEMS_COUNTED:

@@ -32,11 +32,11 @@ from ....model.messages import (
     ROWS,
     AskTimeline,
     Ballot,
-    BlockFacts,
-    LinkFacts,
-    RowFacts,
-    TimelineFacts,
-    WindowFacts,
+    BlockInfo,
+    LinkInfo,
+    RowInfo,
+    TimelineInfo,
+    WindowInfo,
     boot_id_of,
 )
 from ....model.timelines.deleted_spans import is_deleted
@@ -71,7 +71,7 @@ class TimelineInspector:
         self.core = core
         self.links = links
 
-    def slices(self, message: AskTimeline) -> Slices[tuple[TimelineFacts, int]]:
+    def slices(self, message: AskTimeline) -> Slices[tuple[TimelineInfo, int]]:
         """Return the answer, and the engine batch that must be durable before it is sent. Raises InvalidRequest."""
         if is_system(message.timeline) or message.window <= 0 or message.want not in (NO_ROWS, COUNTS, ROWS):
             raise InvalidRequest(
@@ -93,18 +93,18 @@ class _Inspection:
         self._index = inspector.links
         self._message = message
 
-    def read(self, whole: bool) -> Slices[tuple[TimelineFacts, int] | None]:
+    def read(self, whole: bool) -> Slices[tuple[TimelineInfo, int] | None]:
         """Return the answer; None if rows of the version may have been removed during the read."""
         core, message = self._core, self._message
         bucket, table, owner = split_timeline(message.timeline)
         timeline = core.timelines.of(message.timeline)
         pinned = PinnedTimeline(core, timeline, core.timelines.of(system_timeline(bucket)), timeline.chosen)
         links = self._index.of_table(bucket, table)
-        named: list[LinkFacts] = []
+        named: list[LinkInfo] = []
         left_out = 0
         if message.want != NO_ROWS:
             named, left_out = self._links_of(links, timeline_hash(table, owner), owner)
-        facts = TimelineFacts(
+        info = TimelineInfo(
             chosen=pinned.version,
             open=_open(timeline),
             wiped=pinned.wiped,
@@ -118,13 +118,13 @@ class _Inspection:
             deleted_spans=pinned.deleted_spans,
         )
         if message.want != NO_ROWS:
-            takes = _Counts(facts, links, message.window) if message.want == COUNTS else _Named(facts)
-            if not (yield from self._rows(pinned, takes, facts, whole)):
+            takes = _Counts(info, links, message.window) if message.want == COUNTS else _Named(info)
+            if not (yield from self._rows(pinned, takes, info, whole)):
                 return None
             takes.end()
-        return facts, pinned.last_write_batch
+        return info, pinned.last_write_batch
 
-    def _rows(self, pinned: PinnedTimeline, takes: _Counts | _Named, facts: TimelineFacts, whole: bool) -> Slices[bool]:
+    def _rows(self, pinned: PinnedTimeline, takes: _Counts | _Named, info: TimelineInfo, whole: bool) -> Slices[bool]:
         """Pass the rows on, item by item, up to the limit. Return False if the version no longer holds."""
         message = self._message
         prefix = rows_prefix(message.timeline)
@@ -138,7 +138,7 @@ class _Inspection:
             for key, versions in items.of(part):
                 takes.take(key, versions)
             if seen >= most or takes.is_full:
-                facts.next = items.key  # the item whose rows are incomplete
+                info.next = items.key  # the item whose rows are incomplete
                 return True
             if not whole:
                 yield
@@ -146,7 +146,7 @@ class _Inspection:
             takes.take(key, versions)
         return True
 
-    def _links_of(self, links: TableLinks, owner_hash: int, owner: bytes) -> tuple[list[LinkFacts], int]:
+    def _links_of(self, links: TableLinks, owner_hash: int, owner: bytes) -> tuple[list[LinkInfo], int]:
         """Return links within the bounds that list the owner, newest window first, and how many were left out."""
         low = split_item_key(self._message.low)[0] if self._message.low else MIN_TIMESTAMP
         high = MAX_TIMESTAMP
@@ -185,15 +185,15 @@ class _Items:
 class _Named:
     """Collects rows one by one."""
 
-    def __init__(self, facts: TimelineFacts) -> None:
-        self._rows = facts.rows
+    def __init__(self, info: TimelineInfo) -> None:
+        self._rows = info.rows
 
     @property
     def is_full(self) -> bool:
         return len(self._rows) >= MAX_ROWS_NAMED
 
     def take(self, key: bytes, versions: list[_Version]) -> None:
-        self._rows += [RowFacts(key, version, written, kind, size) for version, written, kind, size, _ in versions]
+        self._rows += [RowInfo(key, version, written, kind, size) for version, written, kind, size, _ in versions]
 
     def end(self) -> None:
         """Do nothing: all rows have been added."""
@@ -204,11 +204,11 @@ class _Counts:
 
     is_full = False
 
-    def __init__(self, facts: TimelineFacts, links: TableLinks, window: int) -> None:
-        self._facts = facts
+    def __init__(self, info: TimelineInfo, links: TableLinks, window: int) -> None:
+        self._facts = info
         self._links = links
         self._window = window
-        self._present: WindowFacts | None = None
+        self._present: WindowInfo | None = None
 
     def take(self, key: bytes, versions: list[_Version]) -> None:
         timestamp = split_item_key(key)[0]
@@ -217,7 +217,7 @@ class _Counts:
             self.end()
             start, end = window_of(timestamp, self._window, self._links)
             written = MAX_TIMESTAMP, MIN_TIMESTAMP
-            window = self._present = WindowFacts(start, end, 0, 0, 0, 0, timestamp, timestamp, *written)
+            window = self._present = WindowInfo(start, end, 0, 0, 0, 0, timestamp, timestamp, *written)
         version, _, kind, _, _ = versions[-1]
         is_there = not is_deleted(self._facts.wiped, self._facts.deleted_spans, key, version)
         is_live = is_there and timestamp >= self._facts.horizon
@@ -249,13 +249,13 @@ def window_of(timestamp: int, window: int, links: TableLinks) -> tuple[int, int]
     return max(start, floor), min(start + window, ceiling)
 
 
-def _facts_of(link: Link, owner_hash: int, owner: bytes) -> LinkFacts:
+def _facts_of(link: Link, owner_hash: int, owner: bytes) -> LinkInfo:
     blocks = [
-        BlockFacts(block.file, block.offset, block.length, block.crc, block.rows, block.low, block.high)
+        BlockInfo(block.file, block.offset, block.length, block.crc, block.rows, block.low, block.high)
         for block in link.blocks_of(owner)
     ]
     rules = [(rule.version, rule.event_before, rule.written_before) for rule in link.rules_of(owner_hash)]
-    return LinkFacts(
+    return LinkInfo(
         link.window_start,
         link.window_end,
         link.generation,

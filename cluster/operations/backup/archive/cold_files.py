@@ -19,7 +19,7 @@ from ....infra.scripting.view import View
 from ....infra.transports.base import CallError, Transport
 from ....model.blocks.block import checksum, read_index
 from ....model.messages import (
-    FileFacts,
+    FileDetails,
     FileInfo,
     FileList,
     FilePiece,
@@ -231,7 +231,7 @@ class ColdTier:
         """Return the buckets that a file has blocks of; None if no node tells."""
         for node in sorted(self.nodes(group), key=self._view.is_suspect):
             with suppress(TimeTierError):
-                return unpack_u32((await self._ask(node, FileInfo(file), FileFacts)).buckets)
+                return unpack_u32((await self._ask(node, FileInfo(file), FileDetails)).buckets)
         return None
 
     # ------------------------------------------------------------ in
@@ -289,7 +289,7 @@ class ColdTier:
     async def _disk_of(self, file: ColdFile, nodes: list[str], having: list[str]) -> int:
         """Return the disk's ordinal, the same on all nodes; if a node already has the file, its disk decides."""
         if having:
-            return (await self._ask(having[0], FileInfo(file.name), FileFacts)).disk
+            return (await self._ask(having[0], FileInfo(file.name), FileDetails)).disk
         return await drive(choose_disk(nodes, file.name, file.size, self._settings), self._transport)
 
     async def _send(self, node: str, file: ColdFile, disk: int, pieces: Iterator[bytes]) -> None:

@@ -18,7 +18,7 @@ from ....errors import Unavailable
 from ....infra.scripting.view import View
 from ....infra.transports.base import CallError, Transport
 from ....model.keys import bucket_of, is_system, split_timeline
-from ....model.messages import AskRestore, RestoreFacts, TimelineState
+from ....model.messages import AskRestore, RestoreInfo, TimelineState
 from ....model.messages.deletion_summary import DeletionSummary
 from ....model.timelines.erasures import decode_record, record_id
 from ....model.timelines.id_kinds import last_stamp
@@ -107,10 +107,10 @@ class NewVersions:
         ends_s = self._view.now() + _MAX_WAIT_S
         while True:
             try:
-                facts = await self._transport.call(node, AskRestore(), _CALL_TIMEOUT_S)
+                info = await self._transport.call(node, AskRestore(), _CALL_TIMEOUT_S)
             except (CallError, Unavailable):
                 return
-            if not isinstance(facts, RestoreFacts) or facts.epoch >= epoch:
+            if not isinstance(info, RestoreInfo) or info.epoch >= epoch:
                 return
             if self._view.now() > ends_s:
                 raise Unavailable(f"{node} gets no updates from the Router: run the same command again")

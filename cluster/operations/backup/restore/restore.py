@@ -50,7 +50,7 @@ from ....model.messages import (
     BeginRestore,
     ClockReading,
     Pong,
-    RestoreFacts,
+    RestoreInfo,
 )
 from ....model.placement.bucket_set import BucketSet
 from ....model.placement.rebalancing import Rebalancing
@@ -147,8 +147,8 @@ async def abandon_restore(view: View, transport: Transport, control: RestoreCont
     if restoring is None:
         return ""
     nodes = Replicas(view, transport, restoring.restore, RestoreSettings())
-    facts = await nodes.ask_all(AskRestore(), RestoreFacts)
-    held = [node for node, reported in facts.items() if not reported.empty]
+    info = await nodes.ask_all(AskRestore(), RestoreInfo)
+    held = [node for node, reported in info.items() if not reported.empty]
     if held:
         raise InvalidRequest(
             f"{', '.join(held)} hold a part of the backup: finish it by `timetier restore`; or, for an empty cluster, "
@@ -239,8 +239,8 @@ class _RestoreRun:
 
     async def _finish_if_open(self) -> bool:
         """Take the last step of a run that was interrupted after it had opened the cluster. Return whether it was."""
-        facts = (await self.nodes.ask_all(AskRestore(), RestoreFacts)).values()
-        if any(one.restore for one in facts) or not any(one.begun == self.restore and not one.empty for one in facts):
+        info = (await self.nodes.ask_all(AskRestore(), RestoreInfo)).values()
+        if any(one.restore for one in info) or not any(one.begun == self.restore and not one.empty for one in info):
             return False
         return await self._finish()
 
@@ -291,8 +291,8 @@ class _RestoreRun:
 
     async def _require_not_finished(self) -> None:
         """Raise RestoreEnded if another command has finished this restore: an open cluster takes any write."""
-        facts = (await self.nodes.ask_all(AskRestore(), RestoreFacts)).values()
-        if any(one.begun == self.restore and not one.restore and not one.empty for one in facts):
+        info = (await self.nodes.ask_all(AskRestore(), RestoreInfo)).values()
+        if any(one.begun == self.restore and not one.restore and not one.empty for one in info):
             raise RestoreEnded(
                 f"another command has ended the restore of backup {self.manifest.name} meanwhile, so this one has "
                 "stopped. The cluster serves, and is not empty: the restore was finished, unless you have abandoned it"
@@ -364,17 +364,17 @@ class _RestoreRun:
 
     async def _close(self) -> str:
         """Have every replica confirm that the cluster is closed and was empty, and mark that. Return the phase."""
-        facts = await self.nodes.ask_all(AskRestore(), RestoreFacts)
-        others = {reported.restore for reported in facts.values()} - {"", self.restore}
+        info = await self.nodes.ask_all(AskRestore(), RestoreInfo)
+        others = {reported.restore for reported in info.values()} - {"", self.restore}
         if others:
             raise InvalidRequest(
                 f"restore {others.pop()} is in progress in this cluster, not {self.restore}: finish it, or cancel it "
                 "with `timetier restore --abandon`"
             )
-        if not any(reported.restore for reported in facts.values()):
+        if not any(reported.restore for reported in info.values()):
             rebalancing, _ = await drive(read_rebalancing(self.view), self.transport)  # the topology may be late
             _require_no_rebalancing(rebalancing)
-            for node, reported in facts.items():
+            for node, reported in info.items():
                 if not reported.empty:
                     before = " (this restore ran here before, and has ended)" if reported.begun == self.restore else ""
                     raise InvalidRequest(
@@ -396,7 +396,7 @@ class _RestoreRun:
             raise
         except InvalidRequest:
             if phase == BEGINNING:
-                self.has_begun = all(one.begun != self.restore for one in facts.values())  # else the marks tell nothing
+                self.has_begun = all(one.begun != self.restore for one in info.values())  # else the marks tell nothing
                 await self.control.set_restoring(self.restore, "")  # nothing was restored anywhere
                 await drive(remove_held_groups(self.view, self.restore), self.transport)
             raise

@@ -17,7 +17,7 @@ from ....model.messages import (
     BeginRestore,
     Message,
     Restore,
-    RestoreFacts,
+    RestoreInfo,
     RestoreWrite,
     Write,
     raise_failure,
@@ -149,15 +149,15 @@ class Replicas:
         """
         ends_s, needs_restore = self._view.now() + self._settings.max_wait_s, "" not in phases
         while True:
-            facts = await self.ask_all(AskRestore(), RestoreFacts)
-            behind = [node for node, reported in facts.items() if reported.phase not in phases]
+            info = await self.ask_all(AskRestore(), RestoreInfo)
+            behind = [node for node, reported in info.items() if reported.phase not in phases]
             self._was_under_way |= is_under_way(self._view, self._restore)
             if needs_restore and self._was_under_way:
                 require_under_way(self._view, self._restore)
             elif needs_restore:
                 behind.append("this command")
             if not behind:
-                return next(iter(facts.values())).phase
+                return next(iter(info.values())).phase
             if self._view.now() > ends_s:
                 raise Unavailable(f"{behind[0]} gets no updates from the Router: run the same command again to resume")
             await asyncio.sleep(_PAUSE_S)

@@ -40,7 +40,7 @@ from timetier.cluster.errors import InvalidRequest, Unavailable
 from timetier.cluster.infra.scripting.effects import CallFailed
 from timetier.cluster.infra.scripting.view import View
 from timetier.cluster.model.keys import MIN_TIMESTAMP, bucket_of, timeline_key
-from timetier.cluster.model.messages import NO_BALLOT, TimelineFacts
+from timetier.cluster.model.messages import NO_BALLOT, TimelineInfo
 from timetier.jobs.commands.explain import explanation_text
 
 pytestmark = pytest.mark.long
@@ -315,9 +315,9 @@ def explained_by(*told: tuple[int, int] | None) -> Explanation:
             answers.append(CallFailed("storage", "it is away", True))
         else:
             ballot = (one[1], (1, 1, 1)) if one[1] >= 0 else NO_BALLOT
-            answers.append(TimelineFacts(one[0], ballot, 0, MIN_TIMESTAMP, 0, [], 0, [], [], b""))
+            answers.append(TimelineInfo(one[0], ballot, 0, MIN_TIMESTAMP, 0, [], 0, [], [], b""))
     assert len(next(script)) == 3  # type: ignore[arg-type]
-    best = max((one for one in answers if isinstance(one, TimelineFacts)), key=lambda one: one.chosen)
+    best = max((one for one in answers if isinstance(one, TimelineInfo)), key=lambda one: one.chosen)
     script.send(answers)
     for_the_record = script.send([best])
     assert isinstance(for_the_record, list)

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 from clusters.cold_node import flip
 from clusters.healing_group import BLOCKS, DATA, FILES, HealingGroup, block_read, run
-from timetier.cluster.model.messages import BlockBytes, Failure, FileFacts, FileInfo
+from timetier.cluster.model.messages import BlockBytes, Failure, FileDetails, FileInfo
 from timetier.cluster.nodes.cold import repair_queue as repairs_module
 from timetier.cluster.nodes.cold.repair import Repair
 
@@ -155,6 +155,6 @@ def test_nobody_is_told_the_index_of_a_damaged_file_or_of_another_one(tmp_path: 
         assert isinstance(answer, Failure) and answer.kind == "Corrupt"
         await group.wait_for(lambda: group.at_rest(0))
         assert group.path(0).read_bytes() == DATA
-        assert isinstance(await group.call(0, FileInfo("a.arrow")), FileFacts)
+        assert isinstance(await group.call(0, FileInfo("a.arrow")), FileDetails)
 
     run(tmp_path, body)

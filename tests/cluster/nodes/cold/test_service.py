@@ -23,7 +23,7 @@ from timetier.cluster.model.messages import (
     BlockBytes,
     BlockRead,
     Failure,
-    FileFacts,
+    FileDetails,
     FileInfo,
     FileList,
     FilePiece,
@@ -105,9 +105,9 @@ def test_files_are_written_listed_described_and_removed(tmp_path: Path) -> None:
         listed = await group.call(0, FileList(""))
         assert isinstance(listed, Files)
         assert (listed.names, unpack_i64(listed.sizes), listed.more) == (["a.arrow", "b.arrow"], [len(DATA)] * 2, False)
-        facts = await group.call(1, FileInfo("a.arrow"))
-        assert isinstance(facts, FileFacts)
-        assert (facts.size, facts.disk, facts.table, unpack_u32(facts.buckets), facts.blocks) == (
+        info = await group.call(1, FileInfo("a.arrow"))
+        assert isinstance(info, FileDetails)
+        assert (info.size, info.disk, info.table, unpack_u32(info.buckets), info.blocks) == (
             len(DATA),
             1,
             b"t",

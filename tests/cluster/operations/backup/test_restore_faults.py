@@ -28,7 +28,7 @@ from timetier.cluster.model.messages import (
     Pong,
     Restore,
     RestoredBuckets,
-    RestoreFacts,
+    RestoreInfo,
     TimelineState,
     Write,
     Written,
@@ -516,9 +516,9 @@ def test_a_sink_at_work_does_not_make_an_empty_cluster_count_as_used(tmp_path: P
                 lambda: any(r and r.core.timelines.in_memory() for r in replicas), "the write to be under way"
             )
             for node in new.storage:
-                facts = await new.client.call(node, AskRestore(), 5.0)
-                assert isinstance(facts, RestoreFacts)
-                assert facts.empty
+                info = await new.client.call(node, AskRestore(), 5.0)
+                assert isinstance(info, RestoreInfo)
+                assert info.empty
             new.network.heal()
             await record
 

@@ -15,7 +15,7 @@ from timetier.cluster.model.messages import (
     Ages,
     AskAges,
     AskTimeline,
-    TimelineFacts,
+    TimelineInfo,
     pack_i64,
     pack_u32,
     unpack_i64,
@@ -57,9 +57,9 @@ def ask_ages(group: ReplicaGroup, cursor: bytes = b"", buckets: list[int] | None
     return answer
 
 
-def ask_counts(group: ReplicaGroup, low: bytes = b"") -> TimelineFacts:
+def ask_counts(group: ReplicaGroup, low: bytes = b"") -> TimelineInfo:
     answer = in_one_slice(slices_of(group.replica(FIRST), AskTimeline(ALICE, WINDOW, COUNTS, low)))[0]
-    assert isinstance(answer, TimelineFacts)
+    assert isinstance(answer, TimelineInfo)
     return answer
 
 
@@ -104,7 +104,7 @@ def test_a_timeline_is_told_of_as_of_one_version_whatever_is_written_between_two
             try:
                 next(slices)
             except StopIteration as stop:
-                facts: TimelineFacts = stop.value[0]
+                info: TimelineInfo = stop.value[0]
                 break
             if number % 2:
                 added = random_.randrange(1_000)
@@ -112,7 +112,7 @@ def test_a_timeline_is_told_of_as_of_one_version_whatever_is_written_between_two
                 items = items | {added}
                 truth[version] = items
             number += 1
-        assert sum(window.items for window in facts.windows) == len(truth[facts.chosen])
+        assert sum(window.items for window in info.windows) == len(truth[info.chosen])
 
 
 def test_counts_are_by_window_and_a_long_timeline_goes_on_where_an_answer_ends(
@@ -142,14 +142,14 @@ def test_rows_are_told_one_by_one_between_two_bounds() -> None:
     group = group_with(100)
     group.put(FIRST, ALICE, rid(9_000), [(7, b"", b"longer"), (7, b"x", b"id")], seen=2)
     message = AskTimeline(ALICE, WINDOW, ROWS, item_key(7), item_key(8))
-    facts = in_one_slice(slices_of(group.replica(FIRST), message))[0]
-    assert isinstance(facts, TimelineFacts)
-    assert [(row.key, row.version, row.size) for row in facts.rows] == [
+    info = in_one_slice(slices_of(group.replica(FIRST), message))[0]
+    assert isinstance(info, TimelineInfo)
+    assert [(row.key, row.version, row.size) for row in info.rows] == [
         (item_key(7), 1, 2),
         (item_key(7), 3, 6),
         (item_key(7, b"x"), 3, 2),
     ]
-    assert facts.windows == []
+    assert info.windows == []
 
 
 def test_ages_of_a_long_bucket_add_up_over_several_answers(monkeypatch: pytest.MonkeyPatch) -> None:
