@@ -41,7 +41,7 @@ from .harness.processes import WorkerError, cpu_seconds, peak_memory_bytes
 from .systems.servers import Redis
 
 CHANGES, BATCH = 10, 1_000
-PATIENCE_S = 600.0
+MAX_WAIT_S = 600.0
 _PADDING = b" " * 92  # after the time of writing, so that a value has 100 bytes
 _SPAWN = multiprocessing.get_context("spawn")
 
@@ -91,7 +91,7 @@ class Tally(NamedTuple):
             self.changes.value += len(values)
 
     def wait_for(self, changes: int) -> None:
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + MAX_WAIT_S
         while self.changes.value < changes:
             if time.monotonic() > deadline:
                 raise WorkerError(f"the workers have got {self.changes.value} of {changes} changes")
@@ -161,7 +161,7 @@ def _workers(place: Place, way: str, table: str, group: str, count: int) -> Iter
             process.start()
             stack.callback(process.join)
             stack.callback(process.kill)
-        if not all(tally.ready.acquire(timeout=PATIENCE_S) for _ in processes):
+        if not all(tally.ready.acquire(timeout=MAX_WAIT_S) for _ in processes):
             raise WorkerError("a worker does not start")
         tally.go.set()
         yield tally, [process.pid or 0 for process in processes]

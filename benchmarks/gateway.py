@@ -47,7 +47,7 @@ PER_OWNER = 25
 VALUE = base64.b64encode(random.Random(0).randbytes(150)).decode()  # text, since it is an argument of wrk
 _ETCD_VALUE = base64.b64encode(VALUE.encode()).decode()
 _PER_CALL = 1_000
-_PATIENCE_S = 120
+_MAX_WAIT_S = 120
 
 # wrk itself counts only statuses from 400 as errors, and etcd answers 200 for a missing key.
 _WRK = """
@@ -134,13 +134,13 @@ def run_wrk(requests: Requests, size: Size, turn: int, folder: Path) -> dict[str
     """Return the figures of one turn. Each `turn` writes other items. Raises WorkerError."""
     script = folder / "requests.lua"
     script.write_text(_WRK)
-    command = ["wrk", "-t1", f"-c{CONNECTIONS}", f"-d{size.seconds}", f"--timeout={_PATIENCE_S}", "-s", str(script)]
+    command = ["wrk", "-t1", f"-c{CONNECTIONS}", f"-d{size.seconds}", f"--timeout={_MAX_WAIT_S}", "-s", str(script)]
     command += [f"http://127.0.0.1:{requests.port}", "--", requests.method, requests.path, requests.body]
     command += [requests.expected, str(size.owners), str(requests.items), str((turn + 1) * 1_000_000)]
     found = _figures_of(command, {"AUTHORIZATION": f"Bearer {requests.token}"} if requests.token else {})
     if found["requests"] or found["failed"]:
         return found
-    if size.seconds > _PATIENCE_S:
+    if size.seconds > _MAX_WAIT_S:
         raise WorkerError(f"{requests.method} {requests.path}: no answer in {size.seconds} s")
     return run_wrk(requests, replace(size, seconds=4 * size.seconds), turn, folder)  # too short for this machine
 
@@ -222,7 +222,7 @@ def idle_streams(table: Table, port: int, token: str, parts: Mapping[str, list[i
     with contextlib.ExitStack() as stack:
         streams = []
         for number in range(count):
-            stream = stack.enter_context(socket.create_connection(("127.0.0.1", port), _PATIENCE_S))
+            stream = stack.enter_context(socket.create_connection(("127.0.0.1", port), _MAX_WAIT_S))
             request = f"GET /v1/tables/{TABLE}/watch?owner=s{number} HTTP/1.1\r\nHost: 127.0.0.1\r\n"
             stream.sendall(f"{request}Authorization: Bearer {token}\r\n\r\n".encode())
             receive(stream, b"event: start")

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from ..cluster.errors import Unavailable
 from ..cluster.infra.scripting.effects import Script
-from ..cluster.infra.scripting.replicas import Patience, Query
+from ..cluster.infra.scripting.replicas import Query, Timeouts
 from ..cluster.model.keys import split_item_key
 from ..cluster.model.messages import DELETE, Dump, Dumped
 from ..cluster.model.placement.topology import Topology
@@ -79,7 +79,7 @@ class _RowReader:
 
     def fill(self) -> Script[None]:
         while not self.rows and (query := self._query) is not None:
-            answer = yield from Query(query, Dumped, Patience(_CALL_S)).ask(self._node)
+            answer = yield from Query(query, Dumped, Timeouts(_CALL_S)).ask(self._node)
             state = answer.states[0] if answer.states and answer.whole else None
             if state is None or (state.timeline, state.version) != (query.cursor, query.at):
                 raise Unavailable("the timeline has changed too much since it was compared: verify again")

@@ -123,7 +123,7 @@ class LocalServer:
             note = anchor / _PUT_OFF_FILE
             if not note.exists() or not sinks.last_ended_at < note.stat().st_mtime <= now:
                 note.touch(0o600)
-            self.leaves_run = now - note.stat().st_mtime < sinks.patience_s
+            self.leaves_run = now - note.stat().st_mtime < sinks.max_wait_s
         if not self.leaves_run:
             logger.warning("the local store in %s is never open for long enough: its sink runs now", self._own.path)
             while await sinks.catch_up(now):  # noqa: ASYNC110  (it has no event)

@@ -28,7 +28,7 @@ from .clock import Clock
 POLL_S = 0.02  # of a run
 _SETTLE_S = 2.0  # after a start: a short program has ended by then, and a longer one has confirmed the clock
 _LATE_SHARE = 1.5  # of the schedule's interval: the next run may begin late
-_PATIENCE_SHARE = 1 / 8  # of `erase_within`: by default a program that runs daily is past it
+_WAIT_SHARE = 1 / 8  # of `erase_within`: by default a program that runs daily is past it
 _NOTHING_SINKS = "0001-01-01"
 
 
@@ -81,9 +81,9 @@ class LocalSinkRuns(SinkRuns):
         return max((run.get("ended_at") or 0.0 for run in ended), default=0.0)
 
     @property
-    def patience_s(self) -> float:
+    def max_wait_s(self) -> float:
         """For how long stops may put off a run that is due."""
-        return self._state.config.erase_within * _PATIENCE_SHARE
+        return self._state.config.erase_within * _WAIT_SHARE
 
     def due_at(self, now: float) -> float | None:
         if self._last_start > self._wall_s() + MAX_STEP_US / 1e6:  # the clock was ahead

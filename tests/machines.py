@@ -80,7 +80,7 @@ exec {bin}/python -m timetier.actors.ray_head "$@" --temp-dir={here}/r --num-cpu
   --dashboard-agent-listen-port=52365 --runtime-env-agent-port=52366
 """
 _INHERITED = ("PATH", "PYTHONPATH", "PYTHONPYCACHEPREFIX")
-_PATIENCE = {
+_TIMEOUTS = {
     "RAY_DASHBOARD_STARTUP_TIMEOUT_S": "600",
     "RAY_DASHBOARD_SUBPROCESS_MODULE_WAIT_READY_TIMEOUT": "600",
     "RAY_NUM_REDIS_GET_RETRIES": "600",
@@ -243,7 +243,7 @@ class Machines:
             "RAY_event_stats": "0",  # as `timetier up` sets it, to save CPU
             LEAN_RAY: "1",
             "OPENBLAS_NUM_THREADS": "1",  # its threads spin after each import of NumPy
-            **_PATIENCE,
+            **_TIMEOUTS,
             **_HEALTH_CHECKS,
         }
 

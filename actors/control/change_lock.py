@@ -13,7 +13,7 @@ from ...cluster.errors import Unavailable
 from ..runtime.names import CHANGE_LOCK
 from ..runtime.ray_nodes import ON_THE_HEAD
 
-PATIENCE_S = 5.0  # Ray needs a moment to notice that a holder has died
+MAX_WAIT_S = 5.0  # Ray needs a moment to notice that a holder has died
 _POLL_S = 0.2
 
 
@@ -26,7 +26,7 @@ def change_lock(namespace: str) -> Iterator[None]:
     """Hold the lock of a cluster. Raises Unavailable if another process does."""
     remote: Any = ray.remote(ChangeLock)
     options = remote.options(name=CHANGE_LOCK, namespace=namespace, num_cpus=0, max_restarts=-1, resources=ON_THE_HEAD)
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + MAX_WAIT_S
     while True:
         try:
             lock = options.remote()

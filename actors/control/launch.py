@@ -122,7 +122,7 @@ def start_cluster(
     await_conversion(router, max(CALL_S, deadline - time.monotonic()), lambda text: report(0, 1, text))
     if config is not None:
         apply_stricter_policies(router, config, confirm)
-    return cluster_status(cluster_namespace, patience_s=max(STATUS_S, deadline - time.monotonic()))
+    return cluster_status(cluster_namespace, max_wait_s=max(STATUS_S, deadline - time.monotonic()))
 
 
 def await_conversion(router: Any, timeout_s: float, tell: Callable[[str], None]) -> None:

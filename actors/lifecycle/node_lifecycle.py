@@ -154,8 +154,8 @@ def wait_until_ready(
 
     Raises Unavailable, with the names and reasons of all nodes that do not serve.
     """
-    patience_s = max(1.0, deadline - time.monotonic())
-    waiting = {handle.settled.remote(patience_s): name for name, handle in nodes.items() if name not in away}
+    max_wait_s = max(1.0, deadline - time.monotonic())
+    waiting = {handle.settled.remote(max_wait_s): name for name, handle in nodes.items() if name not in away}
     failed = dict(away)
     ready = 0
     while waiting:

@@ -23,7 +23,8 @@ from .node_ends import actor_machines
 
 PROBE_S = 3.0
 
-# The accesses of `cluster/base/support/disk_probes.py`, without this package: Ray's environment may have an earlier release.
+# The accesses of `cluster/base/support/disk_probes.py`, without this package: Ray's environment may have an earlier
+# release.
 _PROGRAM = """
 import errno, os, signal, socket, sys, time, zlib
 folder = sys.argv[1]
@@ -52,8 +53,8 @@ else:
 _late: dict[str, Any] = {}  # tasks that have timed out, by machine; see `logs.py`
 
 
-def frozen_disks(namespace: str, data_dir: Path, silent: Collection[str], patience_s: float) -> dict[str, str]:
-    """Return those of the actors whose folder hangs, each with the reason. `patience_s`: for Ray to start a task."""
+def frozen_disks(namespace: str, data_dir: Path, silent: Collection[str], max_wait_s: float) -> dict[str, str]:
+    """Return those of the actors whose folder hangs, each with the reason. `max_wait_s`: for Ray to start a task."""
 
     def hanging(folders: list[str], machine: str) -> list[str]:  # nested, so that it is pickled by value
         command = [sys.executable, "-I", "-S", "-c", _PROGRAM]
@@ -88,7 +89,7 @@ def frozen_disks(namespace: str, data_dir: Path, silent: Collection[str], patien
         )
         for machine, its in folders.items()
     }
-    deadline, frozen = time.monotonic() + patience_s + PROBE_S, []
+    deadline, frozen = time.monotonic() + max_wait_s + PROBE_S, []
     for machine, task in tasks.items():
         with contextlib.suppress(ray.exceptions.RayError):  # the actor stays "unreachable"
             try:

@@ -57,12 +57,12 @@ logger = logging.getLogger(__name__)
 def cluster_status(
     namespace: str = "timetier",
     *,
-    patience_s: float = STATUS_S,
+    max_wait_s: float = STATUS_S,
     data_dir: Path | None = None,
 ) -> ClusterStatus:
     """Ask all actors for their status, and derive the state, the alarms and the outages of the cluster.
 
-    An actor that does not respond within `patience_s` seconds is `unreachable`, or `stalled` if its disk hangs. A node
+    An actor that does not respond within `max_wait_s` seconds is `unreachable`, or `stalled` if its disk hangs. A node
     whose zone or machine has no live Ray node is `away`. If the Router does not respond, only running nodes are listed.
     `data_dir`: where to look for disks that hang if no actor is left to say where the data are.
 
@@ -77,10 +77,10 @@ def cluster_status(
     zones: ZonesConfig | None = None
     follows_load = False
     places: dict[str, NodePlace] = {}
-    if router is not None and _responds(router, patience_s):
+    if router is not None and _responds(router, max_wait_s):
         try:
-            topology, places = current_topology(router, patience_s), call_actor(router, "places", timeout_s=patience_s)
-            config = Config.of_running_cluster(call_actor(router, "config", timeout_s=patience_s))
+            topology, places = current_topology(router, max_wait_s), call_actor(router, "places", timeout_s=max_wait_s)
+            config = Config.of_running_cluster(call_actor(router, "config", timeout_s=max_wait_s))
             zones, follows_load = config.zones, config.cache.follows_load
             data_dir = Path(config.data_dir)
         except TimeTierError:
@@ -92,9 +92,9 @@ def cluster_status(
     gateways = _gateway_places(actors)
     places |= gateways
     away = nodes_away(zones, places)
-    states = actor_statuses(namespace, [ROUTER, *[AUTOSCALER] * follows_load, *names, *gateways], away, patience_s)
+    states = actor_statuses(namespace, [ROUTER, *[AUTOSCALER] * follows_load, *names, *gateways], away, max_wait_s)
     _name_silent_processes(namespace, states)
-    _name_frozen_disks(namespace, states, data_dir, patience_s)
+    _name_frozen_disks(namespace, states, data_dir, max_wait_s)
     for name, ends in node_ends(namespace).items():
         if name in states:
             states[name] = {**states[name], **ends}
@@ -104,7 +104,7 @@ def cluster_status(
     router_status = cast("RouterStatus", states[ROUTER])
     autoscaler = cast("AutoscalerStatus | None", states.get(AUTOSCALER))
     nodes = [cast("NodeStatus", states[name]) for name in names]
-    topology = topology or _topology_of_nodes(namespace, nodes, patience_s)
+    topology = topology or _topology_of_nodes(namespace, nodes, max_wait_s)
     helping = _helper_facts(namespace, [name for name in helpers if name in actors and name not in states])
     serving = [cast("GatewayStatus", states[name]) for name in gateways]
     found = assess(router_status, nodes, autoscaler, topology, serving, helping)
@@ -123,13 +123,13 @@ def _name_silent_processes(namespace: str, states: Mapping[str, ActorStatus]) ->
 
 
 def _name_frozen_disks(
-    namespace: str, states: Mapping[str, ActorStatus], data_dir: Path | None, patience_s: float
+    namespace: str, states: Mapping[str, ActorStatus], data_dir: Path | None, max_wait_s: float
 ) -> None:
     """Change the state of the actors that are silent because of their disks."""
     silent = [name for name in (ROUTER, *filter(is_node, states)) if states[name]["reason"].startswith(_SILENT)]
     folders = (Path(one["folder"]).parent for one in states.values() if is_node_status(one) and "folder" in one)
     if silent and (data_dir := next(folders, data_dir)):
-        for name, reason in frozen_disks(namespace, data_dir, silent, min(patience_s, STATUS_S)).items():
+        for name, reason in frozen_disks(namespace, data_dir, silent, min(max_wait_s, STATUS_S)).items():
             states[name].update({"state": STALLED, "reason": reason})
 
 
@@ -208,7 +208,7 @@ def _helper_facts(namespace: str, names: Iterable[str]) -> list[NamedProcess]:
 
 
 def actor_statuses(
-    namespace: str, names: Iterable[str], away: Mapping[str, str] | None = None, patience_s: float = STATUS_S
+    namespace: str, names: Iterable[str], away: Mapping[str, str] | None = None, max_wait_s: float = STATUS_S
 ) -> dict[str, ActorStatus]:
     """Return the status of each named actor, requested concurrently.
 
@@ -225,14 +225,14 @@ def actor_statuses(
             found[name] = absent_status(name)
         else:
             found[name] = {"node": name, "state": AWAY, "reason": absent[name]}
-    deadline = time.monotonic() + patience_s
+    deadline = time.monotonic() + max_wait_s
     for name in sorted(pending, key=lambda name: name in absent):
         left_s = _AWAY_S if name in absent else max(0.05, deadline - time.monotonic())
         try:
             found[name] = ray.get(pending[name], timeout=left_s)
         except ray.exceptions.RayError as error:
             late = isinstance(error, ray.exceptions.GetTimeoutError)
-            reason = f"{_SILENT} within {patience_s:.0f} s" if late else root_cause(error)
+            reason = f"{_SILENT} within {max_wait_s:.0f} s" if late else root_cause(error)
             found[name] = {"node": name, "state": "unreachable", "reason": reason}
             if name in absent:
                 found[name] |= {"state": AWAY, "reason": absent[name]}

@@ -1,4 +1,7 @@
-"""Looks into the data folders of Ray's machines, for the decisions of `cluster/infra/folders/homes.py`. All calls block."""
+"""Looks into the data folders of Ray's machines, for the decisions of `cluster/infra/folders/homes.py`.
+
+All calls block.
+"""
 
 from __future__ import annotations
 
@@ -105,13 +108,13 @@ def _disk(found: Mapping[str, tuple[Any, ...]]) -> Disk:
 class FolderSearch:
     """Remembers what it has seen, since each look takes a worker, and keeps Ray's autoscaler from ending the machine.
 
-    `patience_s`: how long a machine is waited for, once. A later answer is used when it has come.
+    `max_wait_s`: how long a machine is waited for, once. A later answer is used when it has come.
     """
 
-    def __init__(self, data_dir: Path | str, patience_s: float = ANSWER_S) -> None:
+    def __init__(self, data_dir: Path | str, max_wait_s: float = ANSWER_S) -> None:
         self.machines: dict[str, Machine] = live_machines()
         self.disks: dict[str, Disk] = {}
-        self._data_dir, self._patience_s = str(data_dir), patience_s
+        self._data_dir, self._max_wait_s = str(data_dir), max_wait_s
         self._own = own_machine()
         self._asked: set[str] = set()
         self._tried: Mapping[str, Marks] = {}  # so that a disk that takes no marks is left alone
@@ -193,7 +196,7 @@ class FolderSearch:
                 is_there = Path(self._data_dir).is_dir()  # a mark must not bring back a folder that was removed
                 self.disks[machine] = _disk(_visit(self._data_dir, marks if is_there else {}))
         else:
-            self._tasks[machine] = _start_visit(machine, self._data_dir, marks), time.monotonic() + self._patience_s
+            self._tasks[machine] = _start_visit(machine, self._data_dir, marks), time.monotonic() + self._max_wait_s
 
     @contextlib.contextmanager
     def _reading(self, machine: str) -> Iterator[None]:

@@ -257,7 +257,7 @@ class Dashboard:
         try:
             folder = Path(self._store.config.data_dir)
             found = await asyncio.to_thread(
-                cluster_status, self._namespace, patience_s=_STATUS_TIMEOUT_S, data_dir=folder
+                cluster_status, self._namespace, max_wait_s=_STATUS_TIMEOUT_S, data_dir=folder
             )
             topology = self._store.view.routing.topology
             has_router = found["router"]["state"] in WORKS  # else asking it would lose the whole status

@@ -19,6 +19,7 @@ _RENAMED = (  # what has done more than move into a layer: its name here, and th
     (r"access|api|base|infra|model|nodes|operations", ""),
 )
 _WORDS = (  # names that benchmarks use, likewise
+    (r"\bTimeouts\b", "Patience"),
     (r"\._life_cycle\b", "._life"),
     (r"(?<=store\.)transport\b", "carrier"),
     (r"\bDirectTransport\b", "DirectCarrier"),

@@ -16,7 +16,7 @@ from timetier.actors.temporary import running_cluster
 from timetier.cluster.api.connection.cluster_store import ClusterStore
 from timetier.cluster.errors import TimeTierError
 from timetier.cluster.infra.scripting.drive import drive
-from timetier.cluster.infra.scripting.replicas import Patience, Query, ask_any
+from timetier.cluster.infra.scripting.replicas import Query, Timeouts, ask_any
 from timetier.cluster.model.config.model import Config
 from timetier.cluster.model.keys import item_key, timeline_key
 from timetier.cluster.model.messages import PUT, Ages, AskAges, pack_u32
@@ -153,7 +153,7 @@ class _Sampler:
         view = self._store.view
         buckets = pack_u32([0, view.routing.topology.buckets - 1])
         question = AskAges(TABLE.encode(), buckets, b"", per_second=1_000_000)
-        script = ask_any(view, view.routing.storage_nodes(0)[::-1], Query(question, Ages, Patience()))
+        script = ask_any(view, view.routing.storage_nodes(0)[::-1], Query(question, Ages, Timeouts()))
         answer = await drive(script, self._store.transport)
         since_us = answer.sizes.unsunk_since_us if answer.sizes is not None else None
         return None if since_us is None else round((now_us() - since_us) / 1e6 / self._plan.days(1), 1)

@@ -48,7 +48,7 @@ WEEK, WINDOW = 7 * DAY, 30 * DAY
 START = 630 * WINDOW  # in 2021
 ALL_BUCKETS, BUCKET_OWNERS = 1_024, 1_000  # of the cluster that is modelled
 _LOG_ENTRIES = 256
-_PATIENCE_S = 600.0
+_MAX_WAIT_S = 600.0
 
 
 def value(timestamp: int) -> bytes:
@@ -147,7 +147,7 @@ async def daily_run(store: AsyncStore, settings: SinkSettings, now_us: int) -> S
     report = await drive(script, store.transport)
     if report.errors or report.erasure_overdue_s:
         raise RuntimeError(f"the sink failed, or erasure is late: {report.errors[:1]}")
-    await until_evicted(store, _PATIENCE_S)
+    await until_evicted(store, _MAX_WAIT_S)
     return report
 
 
@@ -168,7 +168,7 @@ async def put_links(store: AsyncStore, links: Sequence[Link]) -> None:
         )
         if not isinstance(outcome, int):
             raise outcome
-    await until_evicted(store, _PATIENCE_S)
+    await until_evicted(store, _MAX_WAIT_S)
 
 
 async def write_template(folder: Path, model: Model) -> None:

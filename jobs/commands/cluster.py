@@ -260,7 +260,7 @@ def _with_gateways(found: ClusterStatus, timeout_s: float) -> ClusterStatus:
 
     with contextlib.suppress(Unavailable):  # of the Router
         if wait_for_gateways(found["namespace"], timeout_s) or found["gateways"]:
-            return cluster_status(found["namespace"], patience_s=timeout_s)
+            return cluster_status(found["namespace"], max_wait_s=timeout_s)
     return found
 
 

@@ -9,7 +9,7 @@ from ...actors.monitoring.alarms import alarms_of, state_of
 from ...actors.monitoring.availability import outages_of
 from ...cluster.base.status.cluster import ClusterStatus
 
-_PATIENCE_S = 10.0
+_MAX_WAIT_S = 10.0
 _ADVISED_KINDS = frozenset({"sink", "erasure", "consumer"})  # the advice of the others needs replicas, or Ray
 
 
@@ -19,7 +19,7 @@ async def local_status(pid: int) -> ClusterStatus:
         topology, hello = store.view.routing.topology, await store.router_call("hello")
         process = {"pid": pid, "version": hello["version"]}
         router = {"node": "router", "state": "serving", "reason": "", **process} | await store.router_call("status")
-        reports = (await store.status(timeout_s=_PATIENCE_S))["nodes"]
+        reports = (await store.status(timeout_s=_MAX_WAIT_S))["nodes"]
     if topology.restoring is not None:
         router["restoring"] = msgspec.to_builtins(topology.restoring)
     nodes = [{"node": name, **process} | report for name, report in reports.items()]

@@ -39,7 +39,7 @@ NAMESPACE = "test-browser-objects"
 DAY_US = 86_400_000_000
 FAMILY = "\N{WOMAN}\N{ZERO WIDTH JOINER}\N{GIRL}"
 SPACED, TURNED = "山田\N{IDEOGRAPHIC SPACE}太郎", "a\N{RIGHT-TO-LEFT OVERRIDE}b"
-PATIENCE_S = 300.0
+MAX_WAIT_S = 300.0
 
 
 @pytest.fixture(scope="module")
@@ -65,7 +65,7 @@ def login(ray_session: None, minio: Minio, tmp_path_factory: pytest.TempPathFact
             options = SinkOptions(table="moments", before=now_us - 27 * DAY_US, by_event_time=True)
             assert asyncio.run(follow_sink(NAMESPACE, options, lambda done, total: None))["rows"] == 34
             until(lambda: not any(node.get("chores") for node in store.status()["nodes"].values()), "evictions")
-        place: dict[str, str] = ray.get(start_dashboard(NAMESPACE).place.remote(), timeout=PATIENCE_S)
+        place: dict[str, str] = ray.get(start_dashboard(NAMESPACE).place.remote(), timeout=MAX_WAIT_S)
         with default_nginx(folder / "nginx", urlsplit(place["address"]).port or 0) as port:
             yield f"http://127.0.0.1:{port}/?token={place['token']}"
     finally:
@@ -77,7 +77,7 @@ def page(login: str) -> Iterator[Page]:
     with sync_playwright() as playwright:
         browser = launch_chromium(playwright)
         found = browser.new_context(base_url=login).new_page()
-        found.set_default_timeout(PATIENCE_S * 1_000)
+        found.set_default_timeout(MAX_WAIT_S * 1_000)
         found.goto(login)
         yield found
         browser.close()
@@ -85,7 +85,7 @@ def page(login: str) -> Iterator[Page]:
 
 def await_refresh(page: Page, found: Locator, meanwhile: Callable[[], object] = lambda: None) -> None:
     """Wait until the open page shows something by itself, but let it refresh more often."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + MAX_WAIT_S
     while not found.count():
         assert time.monotonic() < deadline, page.inner_text("main")
         with suppress(TimeTierError):
@@ -179,7 +179,7 @@ def test_what_paused_processes_know_is_unknown(page: Page) -> None:
         text = page.inner_text("main")
         assert "unknown until the Router" in text and "never run" not in text and "by hand" not in text
         page.goto("nodes")
-        status = status_text(cluster_status(NAMESPACE, patience_s=1.0))
+        status = status_text(cluster_status(NAMESPACE, max_wait_s=1.0))
         for name, pid in pids.items():
             expect(page.locator(f"#{name}")).to_contain_text(
                 re.compile(f"{socket.gethostname()}.*pid {pid}", re.DOTALL)

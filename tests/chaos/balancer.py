@@ -30,8 +30,8 @@ from .settings import SECTIONS, TABLE
 LOST_SHARE = 0.05  # of the answers: without that, few retries would be of a write that has been applied
 _MISHAPS = {"repeated": 0.05, "repeated_late": 0.05, "held_back": 0.03, "": 0.87}  # shares of the writes
 _LONGEST_DELAY_S = 4 * SECTIONS["storage"]["log_keep_for"]
-_PATIENCE_S = 1.0  # for one request; doubled for each retry of a write, so that a slow cluster is still heard
-_LONG_PATIENCE_S = 20.0  # for the requests of scenarios, which scan all buckets or carry megabytes
+_MAX_WAIT_S = 1.0  # for one request; doubled for each retry of a write, so that a slow cluster is still heard
+_LONG_WAIT_S = 20.0  # for the requests of scenarios, which scan all buckets or carry megabytes
 _OF_ONE_HOP = {"connection", "content-length", "expect", "host", "keep-alive", "transfer-encoding"}
 
 _Exchange = contextlib.AbstractAsyncContextManager[aiohttp.ClientResponse]
@@ -84,11 +84,11 @@ class Balancer:
                 return web.Response(status=504, text=mishap)
         try:
             async with (
-                asyncio.timeout(_PATIENCE_S * 2**attempts if is_short else _LONG_PATIENCE_S) as patience,
+                asyncio.timeout(_MAX_WAIT_S * 2**attempts if is_short else _LONG_WAIT_S) as timeouts,
                 send(turn + attempts) as answer,
             ):
                 if answer.content_type == "text/event-stream":
-                    patience.reschedule(None)
+                    timeouts.reschedule(None)
                     return await self._stream(request, answer)
                 body = await answer.read()
         except TimeoutError:
@@ -125,7 +125,7 @@ class Balancer:
 async def _send_later(delay_s: float, send: Callable[[], _Exchange]) -> None:
     await asyncio.sleep(delay_s)
     with contextlib.suppress(aiohttp.ClientError, TimeoutError):
-        async with asyncio.timeout(_LONG_PATIENCE_S), send() as answer:
+        async with asyncio.timeout(_LONG_WAIT_S), send() as answer:
             await answer.read()
 
 

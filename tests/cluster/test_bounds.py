@@ -101,8 +101,8 @@ def test_ten_times_what_may_wait_for_a_hanging_disk_is_refused_and_what_was_take
 ) -> None:
     """Entries are chosen by the other two meanwhile; their answers and values still take memory until they leave."""
     # On a slow machine the disk hangs for longer than a node waits before it sends its writers elsewhere.
-    monkeypatch.setattr(stall_detector, "PATIENCE_S", 600.0)
-    monkeypatch.setattr(stall_detector, "LONGEST_PATIENCE_S", 600.0)
+    monkeypatch.setattr(stall_detector, "MAX_WAIT_S", 600.0)
+    monkeypatch.setattr(stall_detector, "LONGEST_WAIT_S", 600.0)
 
     async def body() -> None:
         cluster_of_thread = StorageCluster(tmp_path, CONFIG, flush_in_place_s=0)

@@ -53,7 +53,7 @@ def test_a_replica_whose_flush_hangs_says_so_takes_nothing_more_and_catches_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in (disk_monitor, stall_detector):
-        monkeypatch.setattr(module, "LONGEST_PATIENCE_S", 2.0)
+        monkeypatch.setattr(module, "LONGEST_WAIT_S", 2.0)
 
     async def steps(tiers: ThreeTiers) -> None:
         node: Any = tiers.storage.services[1]

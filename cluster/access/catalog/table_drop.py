@@ -44,8 +44,8 @@ _TIMELINES_A_PAGE = 1_000
 _ATTEMPTS = 20  # at buckets whose links change meanwhile
 _WRITE_BYTES = 4 << 20
 _WRITE_ITEMS = 1_000
-_PATIENCE_S = 30.0  # for a replica that answers, but makes no progress
-_PURGE_PATIENCE_S = 600.0  # the same while it removes rows, of which one timeline may have millions
+_MAX_WAIT_S = 30.0  # for a replica that answers, but makes no progress
+_PURGE_WAIT_S = 600.0  # the same while it removes rows, of which one timeline may have millions
 _SAMPLE = 8  # timelines that a replica is asked about until it is done with these
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.004, 0.5
 
@@ -283,7 +283,7 @@ class _ReplicaWaiter:
                 is_purging = any(flags & IS_PURGING for flags in answer.flags)
                 if done:
                     progress_s[node] = view.now()
-                elif view.now() > progress_s[node] + (_PURGE_PATIENCE_S if is_purging else _PATIENCE_S):
+                elif view.now() > progress_s[node] + (_PURGE_WAIT_S if is_purging else _MAX_WAIT_S):
                     self.absent.add(node)
                 if len(done) == len(its):
                     likely_done.add(node)

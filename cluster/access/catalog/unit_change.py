@@ -14,7 +14,7 @@ from ...infra.folders.folder_identity import Refused
 from ...infra.scripting.bucket_ownership import groups_in_use
 from ...infra.scripting.drive import drive
 from ...infra.scripting.effects import Script, Sleep, side_by_side
-from ...infra.scripting.replicas import M, Patience, Query
+from ...infra.scripting.replicas import M, Query, Timeouts
 from ...infra.scripting.view import View
 from ...infra.transports.base import Transport
 from ...model.keys import main_table
@@ -23,7 +23,7 @@ from ...model.messages import AskTables, Message, PauseTables, Tables, TablesPau
 PAUSE_S = 120.0  # how long the tables refuse writes if this process dies
 _LEARN_S = 60.0
 _POLL_S = 0.02
-_PATIENCE = Patience(10.0, quiet_s=1.0)
+_TIMEOUTS = Timeouts(10.0, quiet_s=1.0)
 
 
 async def change_units(
@@ -62,7 +62,7 @@ async def change_units(
 
 
 def _answering(nodes: list[str], pause: PauseTables) -> Script[dict[str, TablesPaused]]:
-    answers, _ = yield from Query(pause, TablesPaused, _PATIENCE).ask_all(nodes)
+    answers, _ = yield from Query(pause, TablesPaused, _TIMEOUTS).ask_all(nodes)
     return answers
 
 
@@ -101,7 +101,7 @@ def _until_known(view: View, nodes: list[str], pause: PauseTables, epoch: int) -
 
 def _ask_all(nodes: list[str], message: Message, want: type[M]) -> Script[list[M]]:
     """Raises Unavailable unless all answer."""
-    answers, reasons = yield from Query(message, want, _PATIENCE).ask_all(nodes)
+    answers, reasons = yield from Query(message, want, _TIMEOUTS).ask_all(nodes)
     if reasons:
         node, reason = next(iter(reasons.items()))
         raise Unavailable(

@@ -163,8 +163,8 @@ class Conversion:
 
     def _may_have_writer(self, item: Item) -> Script[bool]:
         """Return whether an item is recent, and its writer has not ended with an upgrade or a restore."""
-        patience_s = PURGE_ABANDONED_S if self._purge else ABANDONED_S
-        if item.written_us < self._time_us() - patience_s * 1_000_000:
+        max_wait_s = PURGE_ABANDONED_S if self._purge else ABANDONED_S
+        if item.written_us < self._time_us() - max_wait_s * 1_000_000:
             return False
         notes, key = notes_timeline(self._view), note_key(ANNOUNCED, self._timeline)
         return (yield from read_stored(self._view, [notes], [key], self._timeout_s)).items[0] is not None

@@ -26,7 +26,7 @@ from ...infra.object_stores.cloud import open_store
 from ...infra.object_stores.store import STORE_REASON, file_key
 from ...infra.scripting.drive import drive
 from ...infra.scripting.effects import Call, CallFailed, Script, Sleep, reason_of
-from ...infra.scripting.replicas import Patience, Query, ask_any
+from ...infra.scripting.replicas import Query, Timeouts, ask_any
 from ...infra.scripting.view import View
 from ...infra.transports.base import Transport
 from ...infra.transports.connection import host_id
@@ -132,7 +132,7 @@ class BlockSource:
         """Have a cold node read a range that begins with this block. Return b"" if none can."""
         view = self._view
         nodes = view.suspicion.last(view.routing.cold_order(first.bucket, first.window_start, first.cold_group))
-        query = Query(FileRead(first.file, first.offset, length), FilePiece, Patience(_RANGE_TIMEOUT_S))
+        query = Query(FileRead(first.file, first.offset, length), FilePiece, Timeouts(_RANGE_TIMEOUT_S))
         try:
             return (yield from ask_any(view, nodes, query)).data
         except (Unavailable, InvalidRequest):

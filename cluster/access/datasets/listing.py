@@ -12,7 +12,7 @@ from typing import NamedTuple
 from ...errors import Unavailable
 from ...infra.object_stores.store import file_key
 from ...infra.scripting.effects import Script
-from ...infra.scripting.replicas import Patience, Query, outcome_of
+from ...infra.scripting.replicas import Query, Timeouts, outcome_of
 from ...infra.scripting.view import View
 from ...model.messages import AskFilePaths, FilePaths
 from .live_blocks import blocks_of
@@ -72,9 +72,9 @@ def _places(
     hosts = {node: address.host for node, address in topology.addresses.items()}
     places: dict[str, tuple[str, str]] = {}
     reasons: list[str] = []
-    patience = Patience(settings.call_timeout_s)
+    timeouts = Timeouts(settings.call_timeout_s)
     for node in view.suspicion.last(sorted(topology.cold_nodes(group), key=lambda node: hosts.get(node) != host)):
-        answer = yield from outcome_of(Query(AskFilePaths(files), FilePaths, patience).ask(node))
+        answer = yield from outcome_of(Query(AskFilePaths(files), FilePaths, timeouts).ask(node))
         if isinstance(answer, FilePaths):
             places |= {file: (path, node) for file, path in zip(files, answer.paths, strict=True) if path}
             files = [file for file in files if file not in places]

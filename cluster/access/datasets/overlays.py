@@ -21,7 +21,7 @@ from ...base.support.backoff import pause_before_s
 from ...errors import ProtocolError, Unavailable
 from ...infra.scripting.bucket_ownership import by_group, served_versions
 from ...infra.scripting.effects import Script, Sleep
-from ...infra.scripting.replicas import OF_CLIENTS, Patience, Query, ask_each, ask_majority, outcome_of, settle
+from ...infra.scripting.replicas import OF_CLIENTS, Query, Timeouts, ask_each, ask_majority, outcome_of, settle
 from ...infra.scripting.view import View
 from ...model.blocks.link import Link, decode_link
 from ...model.keys import bucket_of, split_timeline, system_timeline
@@ -137,11 +137,11 @@ class _ReplicaQuery:
 
     def read(self, view: View, settings: OverlaySettings) -> Script[_ReplicaQuery]:
         """Request the buckets that are left. Raises Unavailable."""
-        patience = Patience(settings.call_timeout_s, OF_CLIENTS.quiet_s)
+        timeouts = Timeouts(settings.call_timeout_s, OF_CLIENTS.quiet_s)
         while self.left and not self.failure:
             message = AskOverlay(self._table, pack_u32(self.left), self._cursor, settings.answer_bytes, settings.wanted)
             try:
-                self.take((yield from Query(message, Overlay, patience)(view, self.node)))
+                self.take((yield from Query(message, Overlay, timeouts)(view, self.node)))
             except (Unavailable, ProtocolError) as error:
                 self.failure = error.message
         if self.failure:
@@ -272,7 +272,7 @@ def _settle(
     for entries in lacking:
         for timeline, entry in entries.items():
             wanted[timeline] = max(entry, wanted.get(timeline, 0))
-    ask = settle(wanted, settings.settle_timeout_s, Patience(settings.settle_timeout_s + 0.1))
+    ask = settle(wanted, settings.settle_timeout_s, Timeouts(settings.settle_timeout_s + 0.1))
     outcomes = yield from ask_each(view, [one.node for one in asked], ask)
     for one in asked:
         one.take_settled(wanted, outcomes[one.node])

@@ -29,7 +29,7 @@ from ...errors import Unavailable
 from ...infra.scripting.bucket_ownership import MOVE_ATTEMPTS, await_move, despite_moves, served_versions
 from ...infra.scripting.drive import drive
 from ...infra.scripting.effects import Script
-from ...infra.scripting.replicas import Patience, Query, ask_any, outcome_of, replicas_of, settle
+from ...infra.scripting.replicas import Query, Timeouts, ask_any, outcome_of, replicas_of, settle
 from ...model.keys import (
     MAX_TIMESTAMP,
     MIN_TIMESTAMP,
@@ -58,7 +58,7 @@ from .overlays import HiddenRows, OverlaySettings, read_overlays
 LISTED = 10_000  # timelines that are listed at a time
 ASKED = 1_000  # timelines in a request
 STEP_BYTES = 2 << 20  # of an answer, of the blocks that are read at a time, and of a batch
-_PATIENCE = Patience(quiet_s=0.5)
+_TIMEOUTS = Timeouts(quiet_s=0.5)
 _SETTLE_S = 1.0
 _MOST_BUCKETS = 256  # that a scan with a filter asks about at a time
 MANY_BUCKETS = 256  # from which on such a scan first looks whether the table is small
@@ -338,16 +338,16 @@ class TableScan:
         names = [*timelines, *map(system_timeline, set(buckets_of(timelines).tolist()))]
         # A floor may be an open entry that is never chosen; `served_versions` settles those.
         if unsure := [name for name in names if is_stuck or name not in floors]:
-            served = yield from served_versions(view, nodes, unsure, _PATIENCE.timeout_s)
+            served = yield from served_versions(view, nodes, unsure, _TIMEOUTS.timeout_s)
             floors.update({name: min(version, floors.get(name, version)) for name, version in served.items()})
             if len(served) < len(unsure):
                 raise Unavailable("it is moving to another storage group, and none serves it")
         query = AskItems(timelines, {name: floors[name] for name in names}, work.low, work.high, STEP_BYTES, written)
         query.in_columns = BULK_READS.is_open(view.routing.topology.cluster_version)
         nodes = nodes[:1] if is_stuck else nodes  # then even a suspected one gets its turn
-        answer = yield from ask_any(view, nodes, Query(query, Items, _PATIENCE))
+        answer = yield from ask_any(view, nodes, Query(query, Items, _TIMEOUTS))
         if answer.lacking and is_stuck:  # not sooner: it interrupts the writers of these timelines
-            yield from outcome_of(ask_any(view, nodes, settle(answer.lacking, _SETTLE_S, _PATIENCE)))
+            yield from outcome_of(ask_any(view, nodes, settle(answer.lacking, _SETTLE_S, _TIMEOUTS)))
         return answer
 
 

@@ -19,7 +19,7 @@ from ...errors import Corrupt, InvalidRequest, Unavailable
 from ...infra.object_stores.store import STORE_REASON, group_folder
 from ...infra.scripting.bucket_ownership import despite_moves
 from ...infra.scripting.effects import CallFailed, Script, reason_of
-from ...infra.scripting.replicas import NotServed, Patience, Query, ask_any, call_each
+from ...infra.scripting.replicas import NotServed, Query, Timeouts, ask_any, call_each
 from ...infra.scripting.view import View
 from ...infra.scripting.votes import PROVEN, Verdict, Votes
 from ...model.blocks.block import DecodedBlock, decode_block
@@ -67,8 +67,8 @@ from .explanation import (
 MAX_FILES = 64  # files that cold nodes are asked about, newest windows first
 MAX_ITEM_BLOCKS = 16  # blocks that are read for the items of one instant
 MAX_ANSWERS = 500  # responses about the rows of one timeline; they cover 10 million rows
-_PATIENCE = Patience(10.0, quiet_s=1.0)  # a node that does not answer a ping is given up after twice as long
-_LOOK = Patience(3.0, quiet_s=1.0)  # for one byte of an object: if a store hangs, the dashboard must show the rest
+_TIMEOUTS = Timeouts(10.0, quiet_s=1.0)  # a node that does not answer a ping is given up after twice as long
+_LOOK = Timeouts(3.0, quiet_s=1.0)  # for one byte of an object: if a store hangs, the dashboard must show the rest
 _ATTEMPTS = 8  # while the timeline moves to another storage group, in all about two seconds
 _MISSING = "missing"  # `reason` of a cold node's Corrupt
 
@@ -95,10 +95,10 @@ class _ColdReads:
     silent: dict[str, Message | CallFailed] = field(default_factory=dict)  # node or store failed: not asked again
 
     def ask(
-        self, nodes: Sequence[str], message: Message, patience: Patience = _PATIENCE
+        self, nodes: Sequence[str], message: Message, timeouts: Timeouts = _TIMEOUTS
     ) -> Script[list[Message | CallFailed]]:
         """Return the responses of cold nodes to one request, in the order of `nodes`."""
-        by_node = yield from call_each([node for node in nodes if node not in self.silent], message, patience)
+        by_node = yield from call_each([node for node in nodes if node not in self.silent], message, timeouts)
         self.silent |= {node: answer for node, answer in by_node.items() if _is_silence(answer)}
         return [by_node[node] if node in by_node else self.silent[node] for node in nodes]
 
@@ -108,7 +108,7 @@ class _ColdReads:
             return dict(zip(nodes, (yield from self.ask(nodes, message)), strict=True))
         failed: dict[str, Message | CallFailed] = {}
         for node in nodes:
-            (answer,) = yield from self.ask([node], message, _LOOK if isinstance(message, FileRead) else _PATIENCE)
+            (answer,) = yield from self.ask([node], message, _LOOK if isinstance(message, FileRead) else _TIMEOUTS)
             if not isinstance(answer, Failure | CallFailed) or getattr(answer, "kind", "") == Corrupt.__name__:
                 return {node: answer}
             if not failed or isinstance(answer, Failure):  # a node's reason says more than a time-out
@@ -247,7 +247,7 @@ def _ask_replicas(view: View, timeline: bytes, window: int, low: bytes, high: by
     """Ask all replicas of the group. Raises Unavailable if none responds."""
     group, order = view.routing.storage_group_of(bucket_of(timeline)), view.routing.storage_order(timeline)
     message = AskTimeline(timeline, window, ROWS if high else NO_ROWS, low, high)
-    answers = yield from call_each(order, message, _PATIENCE)
+    answers = yield from call_each(order, message, _TIMEOUTS)
     facts = {node: answer for node, answer in answers.items() if isinstance(answer, TimelineInfo)}
     reasons = {node: reason_of(answer) for node, answer in answers.items() if node not in facts}
     votes = Votes(len(order))
@@ -275,7 +275,7 @@ def _counts(
         pages: list[TimelineInfo] = []
         low = b""
         for _ in range(MAX_ANSWERS):
-            answer = yield from Query(AskTimeline(timeline, window, COUNTS, low), TimelineInfo, _PATIENCE)(view, node)
+            answer = yield from Query(AskTimeline(timeline, window, COUNTS, low), TimelineInfo, _TIMEOUTS)(view, node)
             pages.append(answer)
             _append(windows, answer.windows)
             if not answer.next:

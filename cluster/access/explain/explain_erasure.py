@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 
 from ...infra.scripting.effects import Script
-from ...infra.scripting.replicas import Patience, Query, outcome_of
+from ...infra.scripting.replicas import Query, Timeouts, outcome_of
 from ...infra.scripting.view import View
 from ...model.blocks.block import DecodedBlock
 from ...model.blocks.erasure_rounds import RECORD_KEY, ErasureRounds, run_timeline
@@ -30,7 +30,7 @@ from ...model.timelines.deleted_spans import is_deleted
 from .explanation import ErasureView
 
 MAX_BLOCKS = 32  # blocks that are read at most
-_PATIENCE = Patience(10.0, quiet_s=1.0)
+_TIMEOUTS = Timeouts(10.0, quiet_s=1.0)
 
 ReadBlock = Callable[[LinkInfo, BlockInfo], Script[DecodedBlock | None]]
 
@@ -86,7 +86,7 @@ def _may_be_deleted(link: LinkInfo, block: BlockInfo, facts: TimelineInfo) -> bo
 def newer_rows(node: str, timeline: bytes) -> Script[dict[bytes, int] | None]:
     """Return the versions of a replica's rows that may hide rows of blocks, by item key; None without an answer."""
     query = AskOverlay(split_timeline(timeline)[1], pack_u32([bucket_of(timeline)]), timeline, 1)
-    answer = yield from outcome_of(Query(query, Overlay, _PATIENCE).ask(node))
+    answer = yield from outcome_of(Query(query, Overlay, _TIMEOUTS).ask(node))
     if not isinstance(answer, Overlay) or not answer.parts:
         return None
     part = answer.parts[0]
@@ -102,7 +102,7 @@ def rounds_so_far(view: View, silent: Sequence[str]) -> Script[ErasureRounds]:
     timeline = run_timeline(view.routing.topology.buckets)
     query = Check([timeline], pack_i64([-1]), bytes((POINT,)), [RECORD_KEY], bytes(4))
     nodes = [node for node in view.routing.storage_order(timeline) if node not in silent]
-    answers, _ = yield from Query(query, Checked, _PATIENCE).ask_all(nodes)
+    answers, _ = yield from Query(query, Checked, _TIMEOUTS).ask_all(nodes)
     records = [(unpack_i64(one.chosen), one.values[0]) for one in answers.values() if one.values]
     try:
         return msgspec.json.decode(max(records)[1], type=_Record).erasure if records else ErasureRounds()

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 import google_crc32c
 
 from ...infra.scripting.effects import Script
-from ...infra.scripting.replicas import Patience
+from ...infra.scripting.replicas import Timeouts
 from ...infra.scripting.view import View
 from ...model.blocks.block import DecodedBlock, decode_block
 from ...model.keys import item_key, split_item_key, timeline_key, timestamp_floor
@@ -23,7 +23,7 @@ from .explain_erasure import newer_rows
 from .explanation import AGREES, BOTH, COLD, STORAGE, UNKNOWN, Explanation
 
 MAX_BLOCKS = 16
-_PATIENCE = Patience(3.0, quiet_s=1.0)  # with a store that hangs, the rest is still of use
+_TIMEOUTS = Timeouts(3.0, quiet_s=1.0)  # with a store that hangs, the rest is still of use
 
 
 @dataclass(slots=True)
@@ -51,7 +51,7 @@ def find_places(view: View, found: Explanation, items: Sequence[Item]) -> Script
     keys = [item_key(item.timestamp, item.id) for item in items]
     queries = [AskTimeline(timeline, found.window, ROWS, key, key + b"\xff") for key in keys]
     counts = AskTimeline(timeline, found.window, COUNTS)
-    whole, *answers = yield [_PATIENCE.call(view, node, query) for query in (counts, *queries)]
+    whole, *answers = yield [_TIMEOUTS.call(view, node, query) for query in (counts, *queries)]
     in_blocks: set[tuple[bytes, int]] = set()
     if (
         isinstance(whole, TimelineInfo)
@@ -103,7 +103,7 @@ def _read_blocks(view: View, bucket: int, links: Sequence[LinkInfo]) -> Script[d
     ]
     while wanted:
         answers = yield [
-            _PATIENCE.call(view, nodes[0], BlockRead(block.file, block.offset, block.length, block.crc))
+            _TIMEOUTS.call(view, nodes[0], BlockRead(block.file, block.offset, block.length, block.crc))
             for _, block, nodes in wanted
         ]
         asked, wanted = wanted, []

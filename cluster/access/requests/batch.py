@@ -160,7 +160,7 @@ class RequestBatch(ABC, Generic[Q, R]):
     def _left_s(self) -> float:
         """Return how much longer the store may stay silent."""
         now = self.view.now()
-        return min(self.progress_at + call_patience_s(self.view, now, self.timeout_s), self.end) - now
+        return min(self.progress_at + call_wait_s(self.view, now, self.timeout_s), self.end) - now
 
     # defined by the kinds of batch
 
@@ -250,9 +250,9 @@ class RequestBatch(ABC, Generic[Q, R]):
     def _call(self, node: str, indices: list[int], left_s: float) -> Call:
         view = self.view
         # If all of them are silent, the store may be slow: retrying faster would only add load.
-        patience = 1 << min(self._silent_rounds // _ROUNDS_PER_DOUBLING, _MAX_DOUBLINGS)
+        factor = 1 << min(self._silent_rounds // _ROUNDS_PER_DOUBLING, _MAX_DOUBLINGS)
         usual_s = (view.longest_silence_s if self._silent_rounds else view.silence_s)(node, stays=self.stays)
-        silence_s = min(usual_s * patience, share_s(view, left_s, self._silent_rounds))
+        silence_s = min(usual_s * factor, share_s(view, left_s, self._silent_rounds))
         # A node that works on a request has much longer, and twice as long each time.
         work_s = WORK_TIMEOUT_FACTOR * view.attempt_timeout_s() * (1 << min(self._late_rounds, _MAX_DOUBLINGS))
         work_s += self.slack_s * len(indices)
@@ -429,9 +429,9 @@ class RequestBatch(ABC, Generic[Q, R]):
             self.results[index] = self.timeout_error(index, f"{what}: {why} ({detail}){remark}", hint_s, **down)
 
 
-def call_patience_s(view: View, now: float, timeout_s: float) -> float:
+def call_wait_s(view: View, now: float, timeout_s: float) -> float:
     """Return how long the store may be silent: long enough for each node to take twice its slowest recent time."""
-    return 2 * view.adaptive_timeout.patience_s(now, timeout_s / 2, MAX_TIMEOUT_FACTOR * timeout_s / 2)
+    return 2 * view.adaptive_timeout.max_wait_s(now, timeout_s / 2, MAX_TIMEOUT_FACTOR * timeout_s / 2)
 
 
 def share_s(view: View, left_s: float, silent: int) -> float:

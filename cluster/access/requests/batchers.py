@@ -431,7 +431,7 @@ class Batcher(Generic[Q, R]):
     def _max_wait_s(self) -> float:
         """Return the limit, or more while answers to pings are slow."""
         limit_s = self.limits.max_wait_s
-        return self._pace.patience_s(asyncio.get_running_loop().time(), limit_s, MAX_TIMEOUT_FACTOR * limit_s)
+        return self._pace.max_wait_s(asyncio.get_running_loop().time(), limit_s, MAX_TIMEOUT_FACTOR * limit_s)
 
     async def _send(self, pieces: list[_Piece], cost: int, timeout_s: float) -> None:
         parts = [self._part(piece) for piece in pieces]

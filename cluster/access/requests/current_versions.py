@@ -30,11 +30,11 @@ def current_versions(view: View, timelines: Sequence[bytes], call_timeout_s: flo
     """
     found = CurrentVersions({}, {})
     replicas = view.routing.topology.storage_replicas
-    patience = OF_CLIENTS._replace(timeout_s=call_timeout_s, quiet_s=view.settings.quiet_s, silence_s=0.0)
+    timeouts = OF_CLIENTS._replace(timeout_s=call_timeout_s, quiet_s=view.settings.quiet_s, silence_s=0.0)
     for group, part in parts_by_group(view, timelines):
         if group >= view.routing.topology.storage_groups:
             continue  # it was removed meanwhile
-        query = versions_query(part, patience)
+        query = versions_query(part, timeouts)
         by_node = yield from outcome_of(ask_majority(view, view.routing.storage_nodes(group), query))
         if isinstance(by_node, Unavailable):
             continue

@@ -47,7 +47,7 @@ from ...base.support.majority import is_majority
 from ...errors import Corrupt, InvalidRequest, KeyReused, OutcomeUnknown, TimeTierError, TooLarge, Unavailable
 from ...infra.scripting.effects import CallFailed, Script
 from ...infra.scripting.health.outages import Outages, why_refused
-from ...infra.scripting.replicas import Patience, call_each
+from ...infra.scripting.replicas import Timeouts, call_each
 from ...infra.scripting.view import View
 from ...model.keys import bucket_of, main_table, split_item_key, split_timeline
 from ...model.messages import (
@@ -94,7 +94,7 @@ from .batch import (
     MAX_MESSAGE_ITEMS,
     RequestBatch,
     Response,
-    call_patience_s,
+    call_wait_s,
     describe_timeline,
     version_conflict,
 )
@@ -264,7 +264,7 @@ def query_status(nodes: Sequence[str], timeout_s: float) -> Script[dict[str, Mes
     """Request the status of each node, and return the responses."""
     found: dict[str, Message | CallFailed] = {}
     for start in range(0, len(nodes), _STATUS_CALLS):
-        found |= yield from call_each(nodes[start : start + _STATUS_CALLS], StatusRequest(), Patience(timeout_s))
+        found |= yield from call_each(nodes[start : start + _STATUS_CALLS], StatusRequest(), Timeouts(timeout_s))
     return found
 
 
@@ -607,7 +607,7 @@ class ReadBatch(RequestBatch[ReadQuery, bool]):
     def _is_too_long(self, silent_s: float) -> bool:
         """Return whether a call that began when a cold group fell silent would have timed out by now."""
         view = self.view
-        return silent_s >= call_patience_s(view, view.now(), view.settings.timeout_s)
+        return silent_s >= call_wait_s(view, view.now(), view.settings.timeout_s)
 
 
 class _PageBatch(ReadBatch):

@@ -14,7 +14,7 @@ from ...infra.transports.base import Transport, use_secret
 from ...model.placement.topology import Topology
 
 POLL_S = 30.0
-PATIENCE_S = 10.0  # beyond POLL_S: then the request is considered lost and repeated
+MAX_WAIT_S = 10.0  # beyond POLL_S: then the request is considered lost and repeated
 SHORTEST_PAUSE_S = 0.02  # between two polls: prevents a busy loop if the source responds at once
 LONGEST_PAUSE_S = 10.0
 _QUIET_S = 60.0  # a restart of the Router, as in an upgrade, affects no call and is worth no warning
@@ -69,7 +69,7 @@ class TopologyPoller:
             self._wanted.clear()
             pause_s = SHORTEST_PAUSE_S * (1 + 4 * self._view.random.random())  # spreads the requests of many clients
             try:
-                async with asyncio.timeout(POLL_S + PATIENCE_S):
+                async with asyncio.timeout(POLL_S + MAX_WAIT_S):
                     topology = await self._source.fetch(self._view.routing.topology.epoch, POLL_S)
                 if topology is not None:
                     self.take(topology)

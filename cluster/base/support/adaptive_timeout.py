@@ -26,7 +26,7 @@ class AdaptiveTimeout:
         """Return the slowest recent response time in seconds; it decays by half every ten seconds."""
         return self._slowest_s * 0.5 ** ((now - self._at) / _HALF_LIFE_S) if self._slowest_s else 0.0
 
-    def patience_s(self, now: float, least_s: float, most_s: float) -> float:
+    def max_wait_s(self, now: float, least_s: float, most_s: float) -> float:
         """Return how long to wait for a response: at least `least_s`, longer after slow responses, at most `most_s`."""
         if _FACTOR * self._slowest_s <= least_s:  # the common case; decay can only lower the value
             return least_s

@@ -30,8 +30,8 @@ from .per_process import IS_EMBEDDED, PerProcess, this_process
 
 T = TypeVar("T")
 
-_PATIENCE_S = 5.0  # a thread may be in a callback of the application, which waits for this very fork
-_LONGEST_PAUSE_S = 4 * _PATIENCE_S  # a signal's exception may have cut short the hook that ends a pause
+_MAX_WAIT_S = 5.0  # a thread may be in a callback of the application, which waits for this very fork
+_LONGEST_PAUSE_S = 4 * _MAX_WAIT_S  # a signal's exception may have cut short the hook that ends a pause
 _POLL_S = 0.000_2
 _SETTLE_S = 0.02  # for the last steps of a thread, where they can't be observed
 _TASKS = Path("/proc/self/task")
@@ -191,7 +191,7 @@ def _await_rest(threads: list[ClientThread]) -> None:
 
 
 def _await(condition: Callable[[], bool]) -> None:
-    deadline = monotonic() + _PATIENCE_S
+    deadline = monotonic() + _MAX_WAIT_S
     while not condition() and monotonic() < deadline:
         time.sleep(_POLL_S)
 

@@ -38,7 +38,7 @@ from .client import endpoint_of, new_client
 from .failures import NO_CREDENTIALS, OTHER_REGION, Diagnosis, diagnose
 from .upload import PART_BYTES, upload_in_parts
 
-PATIENCE_S = 240.0  # below five minutes, for which a signature holds: obstore does not sign a part again
+MAX_WAIT_S = 240.0  # below five minutes, for which a signature holds: obstore does not sign a part again
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.1, 5.0
 _RETRIES = 5  # of obstore, within about a second
 _READ_TIMEOUT_S = 60.0
@@ -166,7 +166,7 @@ class BucketFiles:
             return
         if not self._has_answered:
             self._head(key)  # discover the region first, because `pieces` cannot be replayed
-        store = self._client(self._address, _UPLOAD_READ_TIMEOUT_S, PATIENCE_S)  # only obstore can send a part again
+        store = self._client(self._address, _UPLOAD_READ_TIMEOUT_S, MAX_WAIT_S)  # only obstore can send a part again
         if error := upload_in_parts(store, key, chain([bytes(first)], rest)):
             raise _RequestFailed(diagnose("put", error))
 
@@ -265,8 +265,8 @@ class BucketFiles:
             return False
         if self._failing_since is None:
             self._failing_since = time.monotonic()
-            log.warning("the object store %s: trying again for up to %.0f s", diagnosis.what, PATIENCE_S)
-        return time.monotonic() - self._failing_since < PATIENCE_S
+            log.warning("the object store %s: trying again for up to %.0f s", diagnosis.what, MAX_WAIT_S)
+        return time.monotonic() - self._failing_since < MAX_WAIT_S
 
     def _client(self, address: StoreAddress, read_timeout_s: float, retry_for_s: float = 0.0) -> Any:
         kind = address, read_timeout_s, retry_for_s

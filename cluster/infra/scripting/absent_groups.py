@@ -8,7 +8,7 @@ from ...errors import Unavailable
 from ...model.keys import system_timeline
 from ...model.messages import AskVersions, Versions
 from .effects import Script, Sleep, side_by_side
-from .replicas import Patience, Query, ask_each, majority_among, outcome_of
+from .replicas import Query, Timeouts, ask_each, majority_among, outcome_of
 from .view import View
 
 _PAUSE_S = 0.3
@@ -33,6 +33,6 @@ def _probe(view: View, group: int, timeout_s: float) -> Script[None]:
     routing = view.routing
     if group < routing.topology.storage_groups and len(buckets := routing.buckets_of_storage_group(group)):
         # A ping would not do: a replica answers that although it can't serve.
-        query = Query(AskVersions([system_timeline(int(buckets[0]))]), Versions, Patience(timeout_s))
+        query = Query(AskVersions([system_timeline(int(buckets[0]))]), Versions, Timeouts(timeout_s))
         nodes = routing.storage_nodes(group)
         majority_among(nodes, (yield from ask_each(view, nodes, query)))

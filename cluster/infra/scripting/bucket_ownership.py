@@ -30,7 +30,7 @@ from ...model.messages import (
 from ...model.placement.rebalancing import Rebalancing, moving_buckets, owners_during
 from ...model.placement.routing import Routing
 from .effects import Call, Script, Sleep, reason_of
-from .replicas import NotServed, Patience, Query, ask_any, ask_majority, settle
+from .replicas import NotServed, Query, Timeouts, ask_any, ask_majority, settle
 from .view import View
 
 T = TypeVar("T")
@@ -191,8 +191,8 @@ def by_group(
     raise Unavailable(f"bucket {bucket_of(left[0])} is moving to another storage group, and none serves it{reason}")
 
 
-def versions_query(timelines: list[bytes], patience: Patience) -> Query[Versions]:
-    return Query(AskVersions(timelines), Versions, patience, lambda answer: len(answer.chosen) == 8 * len(timelines))
+def versions_query(timelines: list[bytes], timeouts: Timeouts) -> Query[Versions]:
+    return Query(AskVersions(timelines), Versions, timeouts, lambda answer: len(answer.chosen) == 8 * len(timelines))
 
 
 def served_versions(
@@ -205,17 +205,17 @@ def served_versions(
     A majority of the replicas is asked (docs/internals/design.md). Where one of them has an open entry, that entry may
     have been chosen: a replica settles it first. Raises Unavailable.
     """
-    majority, patience = majority_of(len(nodes)), Patience(call_timeout_s)
+    majority, timeouts = majority_of(len(nodes)), Timeouts(call_timeout_s)
 
     def serve_all(answers: dict[str, Versions]) -> bool:
         return all(count >= majority for count in _Tally(timelines, answers.values()).votes.values())
 
-    answers = yield from ask_majority(view, nodes, versions_query(timelines, patience), serve_all)
+    answers = yield from ask_majority(view, nodes, versions_query(timelines, timeouts), serve_all)
     tally = _Tally(timelines, answers.values())
     floors = {timeline: version for timeline, version in tally.floors.items() if tally.votes[timeline] >= majority}
     if entries := {timeline: floors[timeline] for timeline in sorted(tally.opened) if timeline in floors}:
         with suppress(Unavailable):  # an entry that can't be settled counts as chosen
-            floors |= yield from ask_any(view, nodes, settle(entries, 0.9 * call_timeout_s, patience))
+            floors |= yield from ask_any(view, nodes, settle(entries, 0.9 * call_timeout_s, timeouts))
     return floors
 
 

@@ -249,11 +249,11 @@ class ScriptRun(msgspec.Struct, Generic[T], eq=False):
 
 
 def run_from_thread(
-    loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T], *, patience_s: float = _LOOP_TURNS_S
+    loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T], *, max_wait_s: float = _LOOP_TURNS_S
 ) -> T:
     """Run a coroutine on `loop` from another thread, wait for it and return its result.
 
-    Raises InvalidRequest if the loop is blocked for `patience_s` seconds, as when its own thread waits for the caller.
+    Raises InvalidRequest if the loop is blocked for `max_wait_s` seconds, as when its own thread waits for the caller.
     """
     begun = threading.Event()
     try:
@@ -262,7 +262,7 @@ def run_from_thread(
         coroutine.close()
         raise InvalidRequest("the store's event loop is closed: connect again") from None
     try:
-        if not any(begun.wait(min(patience_s, _WAKE_S)) for _ in range(math.ceil(patience_s / _WAKE_S))):
+        if not any(begun.wait(min(max_wait_s, _WAKE_S)) for _ in range(math.ceil(max_wait_s / _WAKE_S))):
             raise InvalidRequest(
                 "the store's event loop is blocked, probably by this call: call it by `await asyncio.to_thread(...)`"
             )

@@ -45,7 +45,7 @@ class NotServed(Unavailable):
     """A replica does not serve a bucket: that may be on its way to another group."""
 
 
-class Patience(NamedTuple):
+class Timeouts(NamedTuple):
     """How long to wait. `timeout_s`: for one response. `quiet_s`, `silence_s`: see `Call`; more while nodes are slow.
 
     `attempts`: rounds over the nodes, where the `Query` itself is what is asked. `pause_s`: between them, doubling.
@@ -63,7 +63,7 @@ class Patience(NamedTuple):
         return Call(node, message, self.timeout_s, self.quiet_s, max(self.silence_s, view.silence_s(node, stays=False)))
 
 
-OF_CLIENTS = Patience(quiet_s=0.5, fails_fast=True)
+OF_CLIENTS = Timeouts(quiet_s=0.5, fails_fast=True)
 """For an application's call: a slow node has time, and a dead one holds nobody up."""
 
 
@@ -76,15 +76,15 @@ class Query(Generic[M]):
 
     message: Message
     want: type[M]
-    patience: Patience = OF_CLIENTS
+    timeouts: Timeouts = OF_CLIENTS
     is_well_formed: Callable[[M], bool] = lambda answer: True
     on_slow: Callable[[], None] = lambda: None
 
     def __call__(self, view: View, node: str) -> Script[M]:
         """Raises Unavailable, or InvalidRequest for a rejection that other nodes would repeat."""
-        if self.patience.fails_fast and (group := group_of(node)[1]) in view.read_outages.down:
+        if self.timeouts.fails_fast and (group := group_of(node)[1]) in view.read_outages.down:
             raise view.refusal(group)
-        (answer,) = yield [self.patience.call(view, node, self.message)]
+        (answer,) = yield [self.timeouts.call(view, node, self.message)]
         if isinstance(answer, self.want):
             view.trust(node)
             if not self.is_well_formed(answer):
@@ -107,16 +107,16 @@ class Query(Generic[M]):
 
     def ask_all(self, nodes: Iterable[str]) -> Script[tuple[dict[str, M], dict[str, str]]]:
         """Ask these nodes together and once, without a `View`. Return by node the answers, and why others have none."""
-        responses = yield from call_each(nodes, self.message, self.patience)
+        responses = yield from call_each(nodes, self.message, self.timeouts)
         if any(isinstance(one, CallFailed) and one.alive for one in responses.values()):
             self.on_slow()
         answers = {n: one for n, one in responses.items() if isinstance(one, self.want) and self.is_well_formed(one)}
         return answers, {node: reason_of(one) for node, one in responses.items() if node not in answers}
 
 
-def call_each(nodes: Iterable[str], message: Message, patience: Patience) -> Script[dict[str, Message | CallFailed]]:
+def call_each(nodes: Iterable[str], message: Message, timeouts: Timeouts) -> Script[dict[str, Message | CallFailed]]:
     """Send a message to these nodes at once. Return the responses as they are, for callers that tell failures apart."""
-    calls = [Call(node, message, patience.timeout_s, patience.quiet_s, patience.silence_s) for node in nodes]
+    calls = [Call(node, message, timeouts.timeout_s, timeouts.quiet_s, timeouts.silence_s) for node in nodes]
     return {call.node: one for call, one in zip(calls, (yield calls) if calls else (), strict=True)}
 
 
@@ -199,8 +199,8 @@ def _votes_among(outcomes: Mapping[str, R | Unavailable]) -> dict[str, R]:
 
 def _pauses_s(ask: Ask[T]) -> list[float]:
     """Return the pause before each round over the nodes."""
-    patience = ask.patience if isinstance(ask, Query) else Patience()
-    return [0.0, *(pause_before_s(attempt, patience.pause_s) for attempt in range(1, patience.attempts))]
+    timeouts = ask.timeouts if isinstance(ask, Query) else Timeouts()
+    return [0.0, *(pause_before_s(attempt, timeouts.pause_s) for attempt in range(1, timeouts.attempts))]
 
 
 def _failure(nodes: Sequence[str], lacking: str, errors: Sequence[Unavailable]) -> Unavailable:
@@ -218,17 +218,17 @@ def _failure(nodes: Sequence[str], lacking: str, errors: Sequence[Unavailable]) 
     return kind(f"{tier} group {group} has no {lacking} that can answer ({reasons})")
 
 
-def settle(entries: Mapping[bytes, int], within_s: float, patience: Patience) -> Ask[dict[bytes, int]]:
+def settle(entries: Mapping[bytes, int], within_s: float, timeouts: Timeouts) -> Ask[dict[bytes, int]]:
     """Have a replica find out whether open entries, by timeline, were chosen, and complete them if so.
 
     Its answer is the version of each timeline for which it has found that out. It interrupts their writers.
     """
-    return partial(_settled, Settle(list(entries), pack_i64(list(entries.values())), int(1_000 * within_s)), patience)
+    return partial(_settled, Settle(list(entries), pack_i64(list(entries.values())), int(1_000 * within_s)), timeouts)
 
 
-def _settled(message: Settle, patience: Patience, view: View, node: str) -> Script[dict[bytes, int]]:
+def _settled(message: Settle, timeouts: Timeouts, view: View, node: str) -> Script[dict[bytes, int]]:
     count = len(message.timelines)
-    query = Query(message, Settled, patience, lambda one: len(one.outcomes) == count and len(one.versions) == 8 * count)
+    query = Query(message, Settled, timeouts, lambda one: len(one.outcomes) == count and len(one.versions) == 8 * count)
     answer = yield from query(view, node)
     found = zip(message.timelines, answer.outcomes, unpack_i64(answer.versions), strict=True)
     return {timeline: version for timeline, outcome, version in found if outcome == OK}

@@ -9,13 +9,13 @@ from ...errors import Unavailable
 from ...model.messages import AskTables, Tables
 from .bucket_ownership import ask_group, groups_to_list
 from .effects import Script
-from .replicas import Patience, Query, ask_any, ask_majority
+from .replicas import Query, Timeouts, ask_any, ask_majority
 from .view import View
 
 
 def stored_tables(
     view: View,
-    patience: Patience,
+    timeouts: Timeouts,
     names_in: Callable[[Tables], Iterable[bytes]],
     *,
     only: Sequence[bytes] = (),
@@ -31,7 +31,7 @@ def stored_tables(
     """
 
     def answers_of(group: int, bucket: int) -> Script[list[Tables]]:
-        nodes, query = view.routing.storage_nodes(group), Query(AskTables(bucket, list(only), ever), Tables, patience)
+        nodes, query = view.routing.storage_nodes(group), Query(AskTables(bucket, list(only), ever), Tables, timeouts)
         if of_majority:
             return list((yield from ask_majority(view, nodes, query)).values())
         return [(yield from ask_any(view, nodes, query))]

@@ -249,7 +249,7 @@ class View:
     def attempt_timeout_s(self) -> float:
         """Return `settings.attempt_timeout_s`, or more while responses are slow."""
         most_s = _LONGEST_ATTEMPT * self.settings.timeout_s
-        return self.adaptive_timeout.patience_s(self.now(), self.settings.attempt_timeout_s, most_s)
+        return self.adaptive_timeout.max_wait_s(self.now(), self.settings.attempt_timeout_s, most_s)
 
     def silence_s(self, node: str, *, stays: bool) -> float:
         """Return the time-out of a ping in a call's first attempt, which leaves most of the call's time to others.
@@ -257,7 +257,7 @@ class View:
         `stays`: the node's requests are expensive to move to another one.
         """
         timeout_s = self.settings.timeout_s
-        most_s = self.adaptive_timeout.patience_s(self.now(), timeout_s / 2, timeout_s) / 2
+        most_s = self.adaptive_timeout.max_wait_s(self.now(), timeout_s / 2, timeout_s) / 2
         return min(self.longest_silence_s(node, stays=stays), most_s)
 
     def longest_silence_s(self, node: str, *, stays: bool) -> float:
@@ -267,7 +267,7 @@ class View:
         if stays:
             usual_s = self.suspicion.timeout_s(node, settings.attempt_timeout_s, settings.probation_timeout_s)
             least_s = max(least_s, usual_s - settings.quiet_s)
-        return self.adaptive_timeout.patience_s(self.now(), least_s, settings.timeout_s)
+        return self.adaptive_timeout.max_wait_s(self.now(), least_s, settings.timeout_s)
 
     def remember(self, timeline: bytes, version: int) -> None:
         """Record a version that the timeline has reached."""

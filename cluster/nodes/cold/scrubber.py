@@ -45,7 +45,7 @@ STATE_FILE = "scrub.json"
 _MAX_STATE_BYTES = 64 << 10
 USUAL_MB_PER_S = defaults.COLD_SCRUB_MB_PER_S  # of a requested round if the configured rate is 0
 _STEP_BYTES = 1 << 20
-_PATIENCE_S = 1.0  # maximum wait of a step for reads
+_MAX_WAIT_S = 1.0  # maximum wait of a step for reads
 _POLL_S = 0.01
 _BURST_S = 0.1  # of idle time that may be made up for
 _TASK = "scrub"
@@ -349,7 +349,7 @@ class Scrubber:
     async def _wait_for_turn(self, nbytes: int) -> None:
         """Wait until no reads are pending, and the rate allows `nbytes`."""
         self._tasks.note_progress(_TASK)
-        deadline = self._clock() + _PATIENCE_S
+        deadline = self._clock() + _MAX_WAIT_S
         while self._reads.waiting and self._clock() < deadline:
             self._is_waiting = True
             await asyncio.sleep(_POLL_S)

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from ...base.support.majority import is_majority
 from ...errors import ProtocolError, Unavailable
 from ...infra.scripting.effects import Script, Sleep
-from ...infra.scripting.replicas import Patience, Query
+from ...infra.scripting.replicas import Query, Timeouts
 from ...model.incarnations import current
 from ...model.keys import is_system
 from ...model.messages import (
@@ -40,8 +40,8 @@ from ..replica.paxos.peer_messages import weight
 from ..replica.replica import Replica
 from .copying import ReplicaStep
 
-PATIENCE = Patience(3.0, quiet_s=0.1, silence_s=0.4)
-HASTY = Patience(3.0, 0.075, 0.075)  # while a batch is sealed, as long as another replica can be asked instead
+WAIT = Timeouts(3.0, quiet_s=0.1, silence_s=0.4)
+HASTY = Timeouts(3.0, 0.075, 0.075)  # while a batch is sealed, as long as another replica can be asked instead
 FETCHES_AT_ONCE = 200
 COMPARED_AT_ONCE = 200  # timelines, in a step of a millisecond
 COPIED_IN_MEMORY = 20_000
@@ -153,7 +153,7 @@ class BucketCopy:
         query = AskRows(pack_u32(buckets))
         while True:
             try:
-                answer = yield from Query(query, EngineRows, PATIENCE).ask(self._usual_node(group))
+                answer = yield from Query(query, EngineRows, WAIT).ask(self._usual_node(group))
             except Unavailable:
                 return
             self._step(lambda replica, a=answer: replica.handover.put_rows(a))  # type: ignore[misc]
@@ -208,7 +208,7 @@ class BucketCopy:
         """Return what a replica knows of all timelines in some buckets. Raises Unavailable."""
         found = _Listing({}, {})
         while True:
-            answer = yield from Query(query, MovingList, HASTY if is_hasty else PATIENCE).ask(node)
+            answer = yield from Query(query, MovingList, HASTY if is_hasty else WAIT).ask(node)
             chosen = unpack_i64(answer.chosen)
             if len(chosen) != len(answer.timelines) or any(o.index >= len(chosen) for o in answer.opens):
                 raise ProtocolError(f"{node} sent a MovingList whose columns don't fit")
@@ -254,7 +254,7 @@ class BucketCopy:
         queue, race = deque(fetches), _Race(versions)
         while queue:
             part = [queue.popleft() for _ in range(min(len(queue), FETCHES_AT_ONCE))]
-            answer = yield from Query(CopyEntries(part), CopiedEntries, PATIENCE).ask(node)
+            answer = yield from Query(CopyEntries(part), CopiedEntries, WAIT).ask(node)
             answered = {message.timeline for message in answer.messages}
             queue.extendleft(fetch for fetch in reversed(part) if fetch.timeline not in answered)
             following = self._step(lambda replica, a=answer: replica.handover.take(a, self._clock(), node))  # type: ignore[misc]

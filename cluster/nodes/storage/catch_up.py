@@ -11,18 +11,18 @@ from collections.abc import Callable
 
 from ...errors import ProtocolError, Unavailable
 from ...infra.scripting.effects import Script, Sleep
-from ...infra.scripting.replicas import Patience, Query
+from ...infra.scripting.replicas import Query, Timeouts
 from ...model.keys import bucket_of
 from ...model.messages import AskChanged, AskChosen, ChangedList, ChosenList, unpack_i64
 from ..replica.replica import Replica
 from .copying import ReplicaStep, fetch_timelines
 
-LIST_PATIENCE = Patience(5.0)
+LIST_WAIT = Timeouts(5.0)
 COMPARED_AT_ONCE = 200
 ENTRIES_UNDER_WAY = 400
 ENTRIES_AN_ANSWER = 256  # at most; the replica itself fetches the rest of a longer timeline
 POLL_S = 0.004
-PATIENCE_S = 10.0  # without any timeline arriving, until a catch-up that must complete fails
+MAX_WAIT_S = 10.0  # without any timeline arriving, until a catch-up that must complete fails
 
 
 def catch_up(
@@ -35,11 +35,11 @@ def catch_up(
     for the next comparison. With `must_complete` it is fetched again, and is an error only when nothing arrives any
     more. Raises Unavailable, ProtocolError.
     """
-    window = _Window(step, clock, peer, PATIENCE_S if must_complete else 0.0)
+    window = _Window(step, clock, peer, MAX_WAIT_S if must_complete else 0.0)
     query = step(lambda replica: replica.core.journal.question(peer))
     behind = 0
     while True:
-        answer = yield from Query(query, ChangedList, LIST_PATIENCE).ask(node)
+        answer = yield from Query(query, ChangedList, LIST_WAIT).ask(node)
         if answer.whole:
             behind += yield from _take(step, window, _pairs(node, answer))
         else:
@@ -60,7 +60,7 @@ def _compare_all(step: ReplicaStep, window: _Window, node: str) -> Script[int]:
     behind = 0
     query = AskChosen(0, b"")
     while query.bucket >= 0:
-        answer = yield from Query(query, ChosenList, LIST_PATIENCE).ask(node)
+        answer = yield from Query(query, ChosenList, LIST_WAIT).ask(node)
         behind += yield from _take(step, window, _pairs(node, answer))
         query = AskChosen(answer.next_bucket, answer.next_cursor)
     return behind
@@ -116,9 +116,9 @@ def _lacking(replica: Replica, name: bytes, chosen: int) -> int:
 class _Window:
     """The timelines being fetched: by name, the version to reach and the number of entries expected."""
 
-    def __init__(self, step: ReplicaStep, clock: Callable[[], float], peer: int, patience_s: float) -> None:
-        """`patience_s`: fetches that time out are repeated, until no timeline has arrived for this long."""
-        self._patience_s = patience_s
+    def __init__(self, step: ReplicaStep, clock: Callable[[], float], peer: int, max_wait_s: float) -> None:
+        """`max_wait_s`: fetches that time out are repeated, until no timeline has arrived for this long."""
+        self._max_wait_s = max_wait_s
         self._progress_at = clock()
         self._step = step
         self._clock = clock
@@ -149,7 +149,7 @@ class _Window:
             has_come = _lacking(replica, name, chosen) <= 0
             if has_come:
                 self._progress_at = self._clock()
-            elif not self.overdue and self._clock() < self._progress_at + self._patience_s:
+            elif not self.overdue and self._clock() < self._progress_at + self._max_wait_s:
                 replica.note_behind(self._clock(), self._peer, name, chosen)  # sends nothing while a fetch is under way
             if has_come or self._clock() >= replica.core.timelines.of(name).asked_until:
                 self.overdue += not has_come

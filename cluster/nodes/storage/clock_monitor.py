@@ -9,7 +9,7 @@ from ...errors import Unavailable
 from ...infra.scripting.clocks import MAX_STEP_US
 from ...infra.scripting.drive import drive
 from ...infra.scripting.effects import Script
-from ...infra.scripting.replicas import Patience, Query
+from ...infra.scripting.replicas import Query, Timeouts
 from ...model.messages import AskClock, ClockReading
 from ...model.placement.topology import Topology
 from ..replica.replica import Replica
@@ -145,7 +145,7 @@ class ClockMonitor:
 
 def _time_of_first_group(node: NodeContext) -> Script[int]:
     """Return the time that the first storage group expects; 0 if none of its replicas can say yet."""
-    query = Query(AskClock(), ClockReading, Patience(_ASK_TIMEOUT_S))
+    query = Query(AskClock(), ClockReading, Timeouts(_ASK_TIMEOUT_S))
     answers, _ = yield from query.ask_all(node.routing.storage_nodes(0))
     # A replica that knows only two clocks, which differ, reports no jump.
     readings = [one for one in answers.values() if abs(one.error_us) <= MAX_STEP_US]

@@ -19,7 +19,7 @@ from ...base.support.backoff import Backoff
 from ...errors import TimeTierError, Unavailable
 from ...infra.scripting.drive import drive
 from ...infra.scripting.effects import Script
-from ...infra.scripting.replicas import Patience, Query
+from ...infra.scripting.replicas import Query, Timeouts
 from ...model.messages import AskCompactionTurn, CompactionTurn
 from ..replica.state.engine import EngineDamaged
 from .context import NodeContext
@@ -328,7 +328,7 @@ class _CompactionTurns:
             self._has_turn = self._is_asking = False
 
     def _take(self) -> Script[bool]:
-        query = Query(AskCompactionTurn(self._node.number), CompactionTurn, Patience(CALL_S))
+        query = Query(AskCompactionTurn(self._node.number), CompactionTurn, Timeouts(CALL_S))
         self._is_asking = True
         answers, _ = yield from query.ask_all(self._node.peers().values())
         self._has_turn = self._is_asking and CompactionTurn(False) not in answers.values()

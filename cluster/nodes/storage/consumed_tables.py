@@ -8,7 +8,7 @@ that has never had a group sends nothing.
 from __future__ import annotations
 
 from ...infra.scripting.effects import Script
-from ...infra.scripting.replicas import Patience, Query
+from ...infra.scripting.replicas import Query, Timeouts
 from ...model.keys import bucket_of, bucket_prefix, split_item_key, split_timeline
 from ...model.messages import KEPT_CHANGES, PUT, ClockReading, ConsumedTables
 from ...model.timelines import internal
@@ -57,7 +57,7 @@ class Announcer:
         nodes = [name for group in range(node.topology.storage_groups) for name in node.routing.storage_nodes(group)]
         others = [name for name in nodes if name != node.name]
         asked = [name for name in others if due.get(name, 0.0) <= node.now()]
-        answers, _ = yield from Query(self._consumed, ClockReading, Patience(_TIMEOUT_S)).ask_all(asked)
+        answers, _ = yield from Query(self._consumed, ClockReading, Timeouts(_TIMEOUT_S)).ask_all(asked)
         due |= {name: node.now() + (AGAIN_S if name in answers else RETRY_S) for name in asked}
         if due is self._due:
             self._next_at = min([due[name] for name in others], default=node.now() + AGAIN_S)

@@ -141,7 +141,7 @@ class CopyCheck:
 
     def _digests(self, replica: Replica, node: str, request: AskDigests) -> Script[Digests]:
         """Raises Unavailable, also for a replaced process of a peer: its folder may be an old one, or empty."""
-        found = yield from Query(request, Digests, self._timeout.patience(), on_slow=self._timeout.double).ask(node)
+        found = yield from Query(request, Digests, self._timeout.timeouts(), on_slow=self._timeout.double).ask(node)
         if found.boot_id < replica.core.boot_ids.get(found.boot_id[0], NO_BOOT_ID):
             raise Unavailable(f"{node}: an outdated process of this node responded")
         return found

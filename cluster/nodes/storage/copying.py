@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Protocol, TypeVar
 
 from ...infra.scripting.effects import Script, Sleep
-from ...infra.scripting.replicas import Patience
+from ...infra.scripting.replicas import Timeouts
 from ..replica.replica import Replica
 
 T = TypeVar("T")
@@ -62,9 +62,9 @@ class GrowingTimeout:
         self.seconds = self._first_s = first_s
         self._longest_s = longest_s
 
-    def patience(self, ping_s: float = CALL_S / 2) -> Patience:
+    def timeouts(self, ping_s: float = CALL_S / 2) -> Timeouts:
         """Return the patience for the next query. Pings find out earlier that a peer is dead."""
-        return Patience(self.seconds, ping_s, ping_s)
+        return Timeouts(self.seconds, ping_s, ping_s)
 
     def double(self) -> None:
         self.seconds = min(2 * self.seconds, self._longest_s)

@@ -25,12 +25,12 @@ from ..replica.replica import Replica
 from .context import NodeContext
 from .disk_space import DiskSpace
 from .life_cycle import LifeCycle
-from .stall_detector import PATIENCE_S
+from .stall_detector import MAX_WAIT_S
 from .steps import Steps
 
 logger = logging.getLogger(__name__)
 
-LONGEST_HOLD_S = 0.8 * PATIENCE_S
+LONGEST_HOLD_S = 0.8 * MAX_WAIT_S
 LEASE_S = 60.0
 MAX_CUTS = 4
 

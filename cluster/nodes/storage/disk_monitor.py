@@ -15,7 +15,7 @@ from .data_folder import CHECKPOINT_FOLDER
 from .disk_space import DiskSpace
 from .life_cycle import REOPEN_S, LifeCycle
 from .rejoin.former_databases import FormerDatabases
-from .stall_detector import LONGEST_PATIENCE_S, PATIENCE_S, StallDetector
+from .stall_detector import LONGEST_WAIT_S, MAX_WAIT_S, StallDetector
 from .steps import Steps
 
 logger = logging.getLogger(__name__)
@@ -69,7 +69,7 @@ class DiskMonitor:
     def why_stalled(self) -> str:
         """Return for how long a flush has hung, if that is longer than any write waits. Any thread may ask."""
         hanging_s = self._node.flusher.times.hanging_s()
-        if hanging_s < LONGEST_PATIENCE_S:
+        if hanging_s < LONGEST_WAIT_S:
             return ""
         return f"the disk of {self._node.identity.folder} hangs: a flush has not returned for {duration(hanging_s)}"
 
@@ -82,14 +82,14 @@ class DiskMonitor:
         since, replica = self._node.pending.oldest_write(), self._life_cycle.replica
         if replica is None:
             return
-        waiting = since is not None and since < self._node.now() - PATIENCE_S / 4
+        waiting = since is not None and since < self._node.now() - MAX_WAIT_S / 4
         flushing, adaptive_timeout = self._steps.flushing_since, replica.core.adaptive_timeout
         reason = self.stalls.check(waiting, flushing, self._node.peers().values(), adaptive_timeout)
         replica.proposer.slow_flush_s = self.stalls.majority_flush_s(self._node.flusher.latest_s)
         if reason:
             self._node.counters.add("writes_given_up")
             self._node.pending.fail_all(
-                f"{self._node.name} makes no progress: {reason}", writes_before=self._node.now() - PATIENCE_S / 4
+                f"{self._node.name} makes no progress: {reason}", writes_before=self._node.now() - MAX_WAIT_S / 4
             )
 
     def delays(self) -> list[DiskDelay]:

@@ -26,7 +26,7 @@ from ...base.support.task_runner import TaskRunner
 from ...errors import InvalidRequest, TimeTierError, Unavailable
 from ...infra.scripting.drive import drive
 from ...infra.scripting.effects import Script, Sleep
-from ...infra.scripting.replicas import Patience, Query
+from ...infra.scripting.replicas import Query, Timeouts
 from ...model.messages import CLOCK_TOLERANCE_US, AskCompactionTurn, Message, Purge, Purged, PurgeRows
 from ..replica.paxos.member import VOTING
 from ..replica.replica import Replica
@@ -209,7 +209,7 @@ class FilePurger:
         peers, request = self._node.peers(), PurgeRows(f"{replica.core.boot_id} {self._attempts}".encode())
         needed, pause_s = majority_of(len(peers) + 1) - 1, POLL_S
         while needed:
-            answers, _ = yield from Query(request, Purged, Patience(CALL_S)).ask_all(peers.values())
+            answers, _ = yield from Query(request, Purged, Timeouts(CALL_S)).ask_all(peers.values())
             purged = {peer: answers[node] for peer, node in peers.items() if node in answers}
             if len(purged) < needed:
                 raise Unavailable(f"a response of one of its peers ({', '.join(peers.values())})")

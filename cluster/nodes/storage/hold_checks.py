@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection
 
 from ...infra.scripting.effects import Script
-from ...infra.scripting.replicas import Patience, Query, outcome_of
+from ...infra.scripting.replicas import Query, Timeouts, outcome_of
 from ...model.keys import bucket_of
 from ...model.messages import OK, FoundItems, ReadItems
 from ...model.placement.routing import Routing
@@ -69,7 +69,7 @@ def _read(routing: Routing, addresses: Collection[_Address]) -> Script[dict[_Add
                 some = wanted[low : low + _READS_AT_ONCE]
                 timelines, keys = map(list, zip(*some, strict=True))
                 message = ReadItems(routing.topology.epoch, timelines, keys, int(_TIMEOUT_S * 1000), own=True)
-                answer = yield from outcome_of(Query(message, FoundItems, Patience(_TIMEOUT_S)).ask(node))
+                answer = yield from outcome_of(Query(message, FoundItems, Timeouts(_TIMEOUT_S)).ask(node))
                 if not isinstance(answer, FoundItems):
                     break
                 results = zip(some, answer.outcomes, answer.items, strict=True)

@@ -103,5 +103,5 @@ class PeerHorizons:
         """One peer is enough: with this replica it is a majority."""
         for peer in self._node.peers().values():
             with suppress(Unavailable):
-                return (yield from Query(AskHorizons(), Horizons, self._timeout.patience(_QUIET_S)).ask(peer))
+                return (yield from Query(AskHorizons(), Horizons, self._timeout.timeouts(_QUIET_S)).ask(peer))
         return None

@@ -20,8 +20,8 @@ from ...infra.scripting.health.slow_nodes import FACTOR
 from ...infra.transports.base import Transport, is_at_work
 from ...model.messages import Message, Ping, Pong
 
-PATIENCE_S = 0.5  # on a fast machine
-LONGEST_PATIENCE_S = 10.0
+MAX_WAIT_S = 0.5  # on a fast machine
+LONGEST_WAIT_S = 10.0
 MAX_GAP_S = 0.15  # of a longer gap between two checks, only this counts: the process did not run for the rest
 SLOW_FLUSH_S = 0.1  # the usual time-outs and back-offs allow for shorter ones
 _ANSWER_VALID_S = 3.0  # longer than the pause between two pings
@@ -53,7 +53,7 @@ class StallDetector:
     @property
     def is_disk_hung(self) -> bool:
         """Whether a flush has taken longer than any write waits."""
-        return self._hanging_s >= LONGEST_PATIENCE_S
+        return self._hanging_s >= LONGEST_WAIT_S
 
     def heard(self) -> None:
         """Record a message from a peer: together with that peer there is a majority."""
@@ -64,7 +64,7 @@ class StallDetector:
         oldest = self._now() - _ANSWER_VALID_S
         times = sorted([own_s, *[disk.flush_s for disk in self._disks.values() if disk.asked_at > oldest]])
         flush_s = times[self._majority - 1] if len(times) >= self._majority else 0.0
-        return min(flush_s, LONGEST_PATIENCE_S) if flush_s >= SLOW_FLUSH_S else 0.0
+        return min(flush_s, LONGEST_WAIT_S) if flush_s >= SLOW_FLUSH_S else 0.0
 
     def check(
         self, waiting: bool, flushing_since: float | None, peers: Collection[str], adaptive_timeout: AdaptiveTimeout
@@ -83,16 +83,16 @@ class StallDetector:
         else:
             self._hanging_s += past_s
         self._silent_s = self._silent_s + past_s if waiting and peers else 0.0
-        ping_patience_s = self._pongs.patience_s(now, PATIENCE_S, LONGEST_PATIENCE_S)
-        if (waiting or self._hanging_s) and now > self._asked_at + ping_patience_s / 4:
+        ping_wait_s = self._pongs.max_wait_s(now, MAX_WAIT_S, LONGEST_WAIT_S)
+        if (waiting or self._hanging_s) and now > self._asked_at + ping_wait_s / 4:
             self._asked_at = now
             for peer in peers:
                 answered = partial(self._answered, peer, now, self._hanging_s)
-                self._transport.begin(peer, Ping(), LONGEST_PATIENCE_S, answered)
-        patience_s = adaptive_timeout.patience_s(now, PATIENCE_S, LONGEST_PATIENCE_S)
-        if waiting and self._hanging_s > patience_s and self._peers_do_better():
+                self._transport.begin(peer, Ping(), LONGEST_WAIT_S, answered)
+        max_wait_s = adaptive_timeout.max_wait_s(now, MAX_WAIT_S, LONGEST_WAIT_S)
+        if waiting and self._hanging_s > max_wait_s and self._peers_do_better():
             return f"a flush to its disk has not returned for {self._hanging_s:.1f} s"
-        if self._silent_s > max(patience_s, ping_patience_s):
+        if self._silent_s > max(max_wait_s, ping_wait_s):
             if not any(is_at_work(self._transport, peer) for peer in peers):
                 return f"it has received no message from its peers for {self._silent_s:.1f} s"
             self.heard()

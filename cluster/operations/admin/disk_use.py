@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 
 from ...base.node_names import in_tiers
 from ...infra.scripting.effects import Script
-from ...infra.scripting.replicas import Patience, Query
+from ...infra.scripting.replicas import Query, Timeouts
 from ...infra.scripting.view import View
 from ...model.messages import AskSpace, SpaceUsed
 from ...model.placement.topology import Topology
 
-_PATIENCE = Patience(20.0, quiet_s=1.0)
+_TIMEOUTS = Timeouts(20.0, quiet_s=1.0)
 _PARTS = {"items": "items", "log": "log", "timelines": "timelines", "to_free": "to be freed", "rest": "rest"}
 
 
@@ -65,7 +65,7 @@ def cold_groups(topology: Topology, *, in_object_store: bool) -> list[list[str]]
 def ask_space(view: View, silent: dict[str, str] | None = None) -> Script[dict[str, SpaceUsed]]:
     """Return the answers of all storage and cold nodes. `silent` gets the others, each with the reason."""
     nodes = in_tiers(view.routing.topology.node_names(), "storage", "cold")
-    found, reasons = yield from Query(AskSpace(), SpaceUsed, _PATIENCE).ask_all(nodes)
+    found, reasons = yield from Query(AskSpace(), SpaceUsed, _TIMEOUTS).ask_all(nodes)
     if silent is not None:
         silent |= reasons
     return found

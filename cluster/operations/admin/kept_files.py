@@ -7,17 +7,17 @@ from collections.abc import Mapping, Sequence
 
 from ...base.node_names import in_tiers
 from ...infra.scripting.effects import Script
-from ...infra.scripting.replicas import Patience, Query
+from ...infra.scripting.replicas import Query, Timeouts
 from ...model.messages import Status, StatusRequest
 from ...model.placement.topology import Topology
 
-_PATIENCE = Patience(5.0)
+_TIMEOUTS = Timeouts(5.0)
 
 
 def find_kept_files(topology: Topology) -> Script[dict[str, list[str]]]:
     """Return the paths by node, of the nodes that respond and have any."""
     nodes = in_tiers(topology.node_names(), "storage")
-    answers, _ = yield from Query(StatusRequest(), Status, _PATIENCE).ask_all(nodes)
+    answers, _ = yield from Query(StatusRequest(), Status, _TIMEOUTS).ask_all(nodes)
     spaces = {node: json.loads(answer.body).get("space", {}) for node, answer in answers.items()}
     return {node: space["kept_files"] for node, space in spaces.items() if space.get("kept_files")}
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from ...base.support.majority import is_majority
 from ...infra.scripting.effects import Script, Sleep
-from ...infra.scripting.replicas import Patience, Query
+from ...infra.scripting.replicas import Query, Timeouts
 from ...model.keys import main_table, owner_text, split_timeline
 from ...model.messages import AskLosses, LossList
 from ...model.placement.topology import Topology
@@ -38,7 +38,7 @@ def _stuck_replicas(topology: Topology, known: dict[str, LossList]) -> Script[di
     """
     replicas = topology.storage_replicas
     nodes = [topology.storage_node(group, at) for group in range(topology.storage_groups) for at in range(replicas)]
-    answers, _ = yield from Query(AskLosses(), LossList, Patience(CALL_S)).ask_all(nodes)
+    answers, _ = yield from Query(AskLosses(), LossList, Timeouts(CALL_S)).ask_all(nodes)
     known |= answers
     for first in range(0, len(nodes), replicas):
         of_group = nodes[first : first + replicas]

@@ -30,7 +30,7 @@ from ...model.placement.topology import Topology
 
 CALL_S = 20.0
 POLL_S = 0.2
-PATIENCE_S = 180.0  # with a node that is at work, and gets no further
+MAX_WAIT_S = 180.0  # with a node that is at work, and gets no further
 SILENCE_S = 15.0  # with one that doesn't respond: it may be reopening its database
 MARKED_AT_ONCE = 1_000
 
@@ -158,7 +158,7 @@ def _ask(node: str, message: AskLosses) -> Script[LossList | str]:
     """Send a message, and return the node's list once it is at rest; or else why there is none."""
     progress = -1
     progress_at = now = yield Sleep(0)
-    while now < progress_at + PATIENCE_S:
+    while now < progress_at + MAX_WAIT_S:
         answer = yield from _call(node, message, LossList)
         if not isinstance(answer, LossList):
             return reason_of(answer)

@@ -7,14 +7,14 @@ from dataclasses import dataclass, field
 
 from ...base.support import formatting
 from ...infra.scripting.effects import Script
-from ...infra.scripting.replicas import Patience, Query
+from ...infra.scripting.replicas import Query, Timeouts
 from ...model.config.model import PricesConfig
 from ...model.messages import Status, StatusRequest
 from ...model.placement.topology import Topology
 from .disk_use import cold_groups
 
 MONTH_S = 30 * 86_400
-_PATIENCE = Patience(20.0, quiet_s=1.0)
+_TIMEOUTS = Timeouts(20.0, quiet_s=1.0)
 _NAMES = {
     "get": "GET",
     "put": "PUT",
@@ -44,7 +44,7 @@ def ask_requests(topology: Topology, silent: dict[str, str]) -> Script[Requests 
     if not nodes:
         return None
     found = Requests()
-    answers, reasons = yield from Query(StatusRequest(), Status, _PATIENCE).ask_all(nodes)
+    answers, reasons = yield from Query(StatusRequest(), Status, _TIMEOUTS).ask_all(nodes)
     for node in nodes:
         store = json.loads(answers[node].body).get("object_store") if node in answers else None
         if store is None:

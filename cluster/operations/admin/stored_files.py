@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from ...errors import Corrupt, TimeTierError, Unavailable
 from ...infra.object_stores.store import file_key
 from ...infra.scripting.effects import Script, reason_of
-from ...infra.scripting.replicas import Patience, Query, ask_any
+from ...infra.scripting.replicas import Query, Timeouts, ask_any
 from ...infra.scripting.view import View
 from ...model.blocks.link import Link
 from ...model.keys import main_table
@@ -32,7 +32,7 @@ from ...model.messages import (
 
 MAX_SUSPECTS = 1_000  # each costs a request
 _BUCKETS_AT_ONCE = 256
-_PATIENCE = Patience(30.0, quiet_s=1.0)
+_TIMEOUTS = Timeouts(30.0, quiet_s=1.0)
 
 ReadLinks = Callable[[Sequence[int]], Script[Mapping[int, Sequence[Link]]]]
 """Returns the links of buckets, without missing an acknowledged one."""
@@ -104,7 +104,7 @@ def known_damage(view: View) -> Script[dict[int, dict[str, str]]]:
 
 def tell_nodes(view: View, group: int, news: DamageNews) -> Script[dict[str, str]]:
     """Tell the nodes of a group that respond. Return the lost and damaged files, each with a node that knows."""
-    answers, _ = yield from Query(news, KnownDamage, _PATIENCE).ask_all(view.routing.topology.cold_nodes(group))
+    answers, _ = yield from Query(news, KnownDamage, _TIMEOUTS).ask_all(view.routing.topology.cold_nodes(group))
     return {file: node for node, answer in answers.items() for file in answer.files}
 
 
@@ -138,7 +138,7 @@ def _ask(view: View, group: int, message: Message) -> Script[Message]:
     """Return the first answer of a node that tells something about the files. Raises Unavailable."""
 
     def ask(view: View, node: str) -> Script[Message]:
-        (answer,) = yield [_PATIENCE.call(view, node, message)]
+        (answer,) = yield [_TIMEOUTS.call(view, node, message)]
         if isinstance(answer, Files | FilePiece) or (isinstance(answer, Failure) and answer.kind == Corrupt.__name__):
             return answer
         view.suspect(node)

@@ -21,7 +21,7 @@ import xxhash
 from ...errors import InvalidRequest, Unavailable
 from ...infra.scripting.bucket_ownership import despite_moves
 from ...infra.scripting.effects import Script, Sleep
-from ...infra.scripting.replicas import Patience, Query, ask_any, replicas_of
+from ...infra.scripting.replicas import Query, Timeouts, ask_any, replicas_of
 from ...infra.scripting.stored_tables import stored_tables
 from ...infra.scripting.view import View
 from ...model.keys import MIN_TIMESTAMP, is_parts_table, main_table, parts_table
@@ -53,7 +53,7 @@ MAX_ROWS = 1_000_000  # of a table, after which a sample only completes its buck
 DEFAULT_ERROR = 0.05
 _INDEX_BYTES = 90  # of a block, in the footer of its file
 _FREEING_POLL_S = 0.25
-_PATIENCE = Patience(20.0, quiet_s=1.0, attempts=2, pause_s=0.5)
+_TIMEOUTS = Timeouts(20.0, quiet_s=1.0, attempts=2, pause_s=0.5)
 _FEW_PAGES = 500  # up to this number, all pages are examined
 
 M = TypeVar("M", bound=Message)
@@ -239,7 +239,7 @@ class _Surveyor:
 
     def _names(self) -> Script[list[str]]:
         """Return the tables that have a policy, and rows or cold links anywhere; parts tables too."""
-        names = yield from stored_tables(self.view, _PATIENCE, lambda answer: answer.names)
+        names = yield from stored_tables(self.view, _TIMEOUTS, lambda answer: answer.names)
         return sorted(name for name in map(bytes.decode, names) if self.topology.policy(main_table(name)) is not None)
 
     # ------------------------------------------------------------ storage and cold
@@ -300,7 +300,7 @@ class _Surveyor:
             query.per_second, query.link_version = sums.per_second, link_version
             self.turn += 1
             nodes = replicas_of(self.view, group, self.turn)
-            return part, (yield from ask_any(self.view, nodes, Query(query, Ages, _PATIENCE)))
+            return part, (yield from ask_any(self.view, nodes, Query(query, Ages, _TIMEOUTS)))
 
         while buckets := buckets[: bool(cursor)] if sums.is_exhausted else buckets:
             part, answer = yield from despite_moves(self.view, ask)
@@ -317,10 +317,10 @@ class _Surveyor:
         """Measure what cache nodes hold of a table. A sample's figures are scaled to the memory of all its pages."""
         asked = self.order[: tiers.buckets_asked] if tiers.buckets_asked < tiers.buckets else []
         table, packed = tiers.table.encode(), pack_i64(edges)
-        sample = Query(AskCachedAges(table, pack_u32(asked), packed), CachedAges, _PATIENCE)
+        sample = Query(AskCachedAges(table, pack_u32(asked), packed), CachedAges, _TIMEOUTS)
         answers, reasons = yield from sample.ask_all(self._cache_nodes())
         too_few = [node for node, answer in answers.items() if answer.looked_at < min(answer.pages, _FEW_PAGES)]
-        whole, failed = yield from Query(AskCachedAges(table, b"", packed), CachedAges, _PATIENCE).ask_all(too_few)
+        whole, failed = yield from Query(AskCachedAges(table, b"", packed), CachedAges, _TIMEOUTS).ask_all(too_few)
         self.found.silent |= reasons | failed
         for answer in [one for node, one in (answers | whole).items() if node not in failed]:
             items, nbytes = unpack_i64(answer.items), unpack_i64(answer.nbytes)
@@ -332,7 +332,7 @@ class _Surveyor:
         """Count the reads of the tables: through cache nodes, and directly from storage nodes."""
         groups = range(self.topology.storage_groups)
         nodes = self._cache_nodes() + [node for group in groups for node in self.view.routing.storage_nodes(group)]
-        answers, reasons = yield from Query(AskReads(), ReadAges, _PATIENCE).ask_all(nodes)
+        answers, reasons = yield from Query(AskReads(), ReadAges, _TIMEOUTS).ask_all(nodes)
         self.found.silent |= reasons
         tables = {tiers.table.encode(): tiers for tiers in self.found.tables}
         for answer in answers.values():

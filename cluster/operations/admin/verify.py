@@ -33,7 +33,7 @@ from ...infra.scripting.bucket_ownership import served_between
 from ...infra.scripting.digest_reports import DIFFERS, EQUAL, Comparison, DigestReport, reports_in
 from ...infra.scripting.drive import drive
 from ...infra.scripting.effects import Call, CallFailed, Script, Sleep, reason_of
-from ...infra.scripting.replicas import Patience, Query, outcome_of
+from ...infra.scripting.replicas import Query, Timeouts, outcome_of
 from ...infra.scripting.subtasks import ProgressSum, Runner, Subtask, TaskContext
 from ...infra.scripting.view import View
 from ...model.keys import bucket_of, bucket_prefix, main_table, split_timeline
@@ -66,9 +66,9 @@ class VerifySettings:
     `timelines_per_s`: rate limit, over all replicas of a group at once; with `limits_all_groups`, for all groups
     together. `rounds`: how often a changing timeline is requested again; the pause between them starts at `pause_s` and
     doubles up to `pause_max_s`, in all some seconds more than the interval at which replicas compare their progress.
-    `patience_s`: how long a replica may fail to respond until the others continue without it. `named`: maximum number
+    `max_wait_s`: how long a replica may fail to respond until the others continue without it. `named`: maximum number
     of differences listed; further ones are only counted. `by_name`: timelines in one request by name, and in one repair
-    order. `repair_patience_s`: time limit for repairing the timelines of a page, after which those that still differ
+    order. `repair_wait_s`: time limit for repairing the timelines of a page, after which those that still differ
     count as not repaired. `trusted`: the node that is right where no majority of its group agrees.
     """
 
@@ -76,11 +76,11 @@ class VerifySettings:
     rounds: int = 12
     pause_s: float = 0.02
     pause_max_s: float = 1.0
-    patience_s: float = 5.0
+    max_wait_s: float = 5.0
     call_timeout_s: float = 20.0
     named: int = 1_000
     by_name: int = 100
-    repair_patience_s: float = 20.0
+    repair_wait_s: float = 20.0
     trusted: str | None = None
     limits_all_groups: bool = False
 
@@ -259,8 +259,8 @@ class _Comparison:
     def _update_served(self) -> Script[None]:
         """Ask the live replicas how far a rebalancing is, and update `served`."""
         live = {self._node(replica): replica for replica in self.live}
-        patience = Patience(min(_BOOT_IDS_S, self.settings.call_timeout_s))
-        answers, _ = yield from Query(AskBootIds(), BootIds, patience).ask_all(live)
+        timeouts = Timeouts(min(_BOOT_IDS_S, self.settings.call_timeout_s))
+        answers, _ = yield from Query(AskBootIds(), BootIds, timeouts).ask_all(live)
         self.served = np.ones_like(self.left)
         for node, answer in answers.items():
             last = answer.rebalancing
@@ -335,7 +335,7 @@ class _Comparison:
                 yield from self._update_served()
                 if not all(self.served[bucket_of(name)] for name in message.timelines):
                     return {}
-            if reasons and waited_s >= self.settings.patience_s:
+            if reasons and waited_s >= self.settings.max_wait_s:
                 for replica, reason in reasons.items():
                     self._leave_out(replica, reason)
             elif reasons:
@@ -468,7 +468,7 @@ class _Comparison:
             yield from bar_from_caches(
                 self.routing.topology, wrong, self.report.stale_caches, self.settings.call_timeout_s
             )
-        ends_s = (yield Sleep(0)) + self.settings.repair_patience_s
+        ends_s = (yield Sleep(0)) + self.settings.repair_wait_s
         now_s, backoff = 0.0, Backoff(self.settings.pause_s, self.settings.pause_max_s)
         while now_s < ends_s and len(self.live) >= 2:
             waiting = [d for d in repairable.values() if not d.mended]
@@ -489,7 +489,7 @@ class _Comparison:
                 orders.setdefault((outlier, difference.source), []).append(difference.timeline)
         for (outlier, source), names in orders.items():
             for chunk in _chunks(names, self.settings.by_name):
-                query = Query(RepairTimelines(chunk, source), Pong, Patience(self.settings.call_timeout_s))
+                query = Query(RepairTimelines(chunk, source), Pong, Timeouts(self.settings.call_timeout_s))
                 if not isinstance((yield from outcome_of(query.ask(self._node(outlier)))), Pong):
                     return  # it failed: what is left shows in the comparison that follows
 
@@ -502,7 +502,7 @@ def bar_from_caches(
     `stale`: the nodes that have failed so far, with the reason; it gets those that fail now.
     """
     nodes = [node for node in in_tiers(topology.node_names(), "cache") if node not in stale]
-    _, reasons = yield from Query(BarTimelines(timelines), Pong, Patience(timeout_s)).ask_all(nodes)
+    _, reasons = yield from Query(BarTimelines(timelines), Pong, Timeouts(timeout_s)).ask_all(nodes)
     stale |= reasons
 
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from ..backup.archive.target import Target
 
 RETRY_S = 30.0
-_PATIENCE_S = 240.0  # while nobody waits
+_MAX_WAIT_S = 240.0  # while nobody waits
 
 logger = logging.getLogger(__name__)
 
@@ -68,7 +68,7 @@ class ErasureKeeper:
             async with self._connect() as (view, transport):
                 version = await drive(read_version(view, erased_timeline(view), view.settings.timeout_s), transport)
             if version != self._spread or self._lacking:
-                await self.spread(_PATIENCE_S)
+                await self.spread(_MAX_WAIT_S)
                 self._spread = version
         return RETRY_S
 

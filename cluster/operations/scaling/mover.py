@@ -25,7 +25,7 @@ from ...base.node_names import group_of
 from ...base.support.majority import majority_of
 from ...infra.scripting.drive import drive
 from ...infra.scripting.effects import Script, Sleep, reason_of
-from ...infra.scripting.replicas import Patience, call_each
+from ...infra.scripting.replicas import Timeouts, call_each
 from ...infra.scripting.view import View
 from ...infra.transports.base import Transport
 from ...model.messages import ApplyRebalancing, Arrived, AskArrived, AskMoving, Message, MovingList, Pong, pack_u32
@@ -33,8 +33,8 @@ from ...model.placement.rebalancing import FIRST_BATCH, Rebalancing, groups_of_m
 from .placement_log import read_rebalancing, write_rebalancing
 
 LONGEST_SEAL_S = 1.0
-_PATIENCE = Patience(1.0, quiet_s=0.1, silence_s=0.3)  # all queries are answered at once, and may be repeated
-_COUNTING = _PATIENCE._replace(timeout_s=3.0)  # for a slice of a bucket's timelines, which is background work
+_TIMEOUTS = Timeouts(1.0, quiet_s=0.1, silence_s=0.3)  # all queries are answered at once, and may be repeated
+_COUNTING = _TIMEOUTS._replace(timeout_s=3.0)  # for a slice of a bucket's timelines, which is background work
 HASTY_S = 0.075  # `quiet_s` and `silence_s` at first: calls to a sealed batch are waiting, and a majority is enough
 LONGEST_POLL_S = 0.2
 REPEAT_SEAL_S = 1.0  # while a batch stays sealed
@@ -253,7 +253,7 @@ class Mover:
         its data, or have stopped since. Then the batch waits for a replica that has missed the announcement.
         """
         nodes = [node for group in self._urgent_groups(seal) or () for node in self._view.routing.storage_nodes(group)]
-        yield from call_each(nodes, ApplyRebalancing(seal), _PATIENCE)
+        yield from call_each(nodes, ApplyRebalancing(seal), _TIMEOUTS)
 
     def _wait_for_all(self, rebalancing: Rebalancing) -> Script[bool]:
         """Wait until no replica lacks anything, since the old groups delete it after that.
@@ -263,7 +263,7 @@ class Mover:
         topology = self._view.routing.topology
         nodes = [topology.storage_node(g, r) for g in range(rebalancing.high) for r in range(topology.storage_replicas)]
         while nodes:
-            answers = yield from call_each(nodes, AskArrived(), _PATIENCE)
+            answers = yield from call_each(nodes, AskArrived(), _TIMEOUTS)
             states = [self._view.routing.topology.rebalancing, *answers.values()]
             if any(isinstance(one, Rebalancing | Arrived) and one.version > rebalancing.version for one in states):
                 return False
@@ -300,7 +300,7 @@ class Mover:
         majority = majority_of(topology.storage_replicas)
         good: set[str] = set()
         enough_at: float | None = None
-        began_s, patience = self._view.now(), _PATIENCE._replace(quiet_s=HASTY_S, silence_s=HASTY_S)
+        began_s, timeouts = self._view.now(), _TIMEOUTS._replace(quiet_s=HASTY_S, silence_s=HASTY_S)
         repeat_at, has_asked = began_s + REPEAT_SEAL_S, False
         while True:
             short = [group for group in groups if len(good.intersection(nodes[group])) < majority]
@@ -319,7 +319,7 @@ class Mover:
                 healthy if not short or all(_are_enough(nodes[g], good, healthy, majority) for g in short) else waiting
             )
             has_asked = True
-            for node, answer in (yield from call_each(asked, query, patience)).items():
+            for node, answer in (yield from call_each(asked, query, timeouts)).items():
                 if isinstance(answer, Arrived):
                     self._copied[node] = answer.copied_bytes
                 if is_good(answer):
@@ -327,7 +327,7 @@ class Mover:
                 elif not isinstance(answer, Arrived):
                     self.reason = f"{node}: {reason_of(answer)}"
                     self._view.suspicion.blame(node, answer)
-                    patience = _PATIENCE
+                    timeouts = _TIMEOUTS
                     continue
                 self._view.trust(node)
             # Copying takes seconds, and each query costs a node as much as a read.

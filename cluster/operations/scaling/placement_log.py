@@ -20,7 +20,7 @@ from ...access.requests.records import update
 from ...base.node_names import in_tiers
 from ...errors import InvalidRequest, OutcomeUnknown, ProtocolError, Unavailable, VersionConflict
 from ...infra.scripting.effects import Script, Sleep
-from ...infra.scripting.replicas import Patience, Query
+from ...infra.scripting.replicas import Query, Timeouts
 from ...infra.scripting.view import View
 from ...model.keys import bucket_of, item_key
 from ...model.messages import PUT, AskBootIds, BootIds
@@ -102,7 +102,7 @@ def catch_up_with_nodes(view: View) -> Script[None]:
     """Write the latest state that anybody has applied, if the log has lost it. Raises Unavailable, ProtocolError."""
     topology = view.routing.topology
     nodes = in_tiers(topology.node_names(), "storage")
-    answers, reasons = yield from Query(AskBootIds(), BootIds, Patience(TIMEOUT_S)).ask_all(nodes)
+    answers, reasons = yield from Query(AskBootIds(), BootIds, Timeouts(TIMEOUT_S)).ask_all(nodes)
     if reasons:
         node, reason = next(iter(reasons.items()))
         raise Unavailable(f"{node} has not told where the buckets are: {reason}")

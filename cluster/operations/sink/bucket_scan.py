@@ -260,7 +260,7 @@ def _scan_page(
     while True:
         attempts += 1
         run.scanning = bucket
-        page = yield from ask_any(view, order, Query(message, Scanned, settings.patience))
+        page = yield from ask_any(view, order, Query(message, Scanned, settings.timeouts))
         if cursor and page.scanned_bucket != bucket:
             raise BucketMoved
         if (end is not None and page.scanned_bucket >= end) or _is_foreign(run, page.scanned_bucket):

@@ -119,7 +119,7 @@ def find_unfit_groups(run: SinkRun) -> Script[None]:
         if attempt:
             yield Sleep(pause_before_s(attempt, run.settings.back_off_s))
         nodes = [node for group in groups for node in run.cold_nodes(group)]
-        by_node = yield from call_each(nodes, AskDisks(), run.settings.patience)
+        by_node = yield from call_each(nodes, AskDisks(), run.settings.timeouts)
         by_group = {group: {node: by_node[node] for node in run.cold_nodes(group)} for group in groups}
         run.unfit = {group: why for group, its in by_group.items() if (why := _why_unfit(its, bool(run.url_of(group))))}
         run.silent = {one for one in run.unfit if all(isinstance(its, CallFailed) for its in by_group[one].values())}
@@ -147,7 +147,7 @@ def choose_disk(nodes: Sequence[str], file: str, size: int, settings: SinkSettin
     that equal disks are loaded equally. One that is slow on a node is used only if no other has room. Raises
     Unavailable, which names each node and what is wrong with its disks.
     """
-    query = Query(AskDisks(), Disks, settings.patience, lambda one: len(one.free) == 8 * len(one.states))
+    query = Query(AskDisks(), Disks, settings.timeouts, lambda one: len(one.free) == 8 * len(one.states))
     for attempt in range(settings.attempts):
         if attempt:
             yield Sleep(pause_before_s(attempt, settings.back_off_s))
@@ -189,7 +189,7 @@ def _slow_disks(answers: Iterable[Disks]) -> set[int]:
 
 def are_leaving(nodes: Sequence[str], settings: SinkSettings) -> Script[bool]:
     """Return whether all these nodes know that their group is to be removed, and so accept no new file."""
-    answers, failed = yield from Query(AskDisks(), Disks, settings.patience).ask_all(nodes)
+    answers, failed = yield from Query(AskDisks(), Disks, settings.timeouts).ask_all(nodes)
     return not failed and all(set(answer.states) == {DISK_LEAVES} for answer in answers.values())
 
 

@@ -492,7 +492,7 @@ def _purge_caches(run: SinkRun) -> Script[list[str]]:
     deadline = view.now() + settings.attempts * settings.call_timeout_s  # which outlasts the restart of one
     while True:
         nodes = [node for node in in_tiers(view.routing.topology.node_names(), "cache") if node not in done]
-        answers, reasons = yield from Query(message, Purged, settings.patience).ask_all(nodes)
+        answers, reasons = yield from Query(message, Purged, settings.timeouts).ask_all(nodes)
         done.update(node for node, answer in answers.items() if answer.done)
         left = [f"{node} does not purge: {reason}" for node, reason in reasons.items()]
         left += [f"{node} waits for {answer.waits_for}" for node, answer in answers.items() if not answer.done]
@@ -516,7 +516,7 @@ def _purge_storage(run: SinkRun) -> Script[list[str]]:
         if not waiting:
             return left
         message = Purge(ticket, run.spared_changes_s() if has_kept else 0.0)
-        answers, reasons = yield from Query(message, Purged, settings.patience).ask_all(waiting)
+        answers, reasons = yield from Query(message, Purged, settings.timeouts).ask_all(waiting)
         unfinished, lacking = {}, {}
         for node in waiting:
             failures[node] = failures[node] + 1 if node in reasons else 0

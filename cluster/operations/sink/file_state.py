@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from ...access.requests.reads_and_writes import WriteRequest, write
 from ...errors import TimeTierError, Unavailable
 from ...infra.scripting.effects import Call, CallFailed, Script, reason_of
-from ...infra.scripting.replicas import Patience, Query, call_each
+from ...infra.scripting.replicas import Query, Timeouts, call_each
 from ...model.blocks.link import FENCE_KEY, Link
 from ...model.keys import system_timeline
 from ...model.messages import (
@@ -119,7 +119,7 @@ def announce(run: SinkRun, groups: Iterable[int], *, partial: bool = False) -> S
 def _refusals(run: SinkRun, group: int, message: FileRemove, *, needs_all: bool = True) -> Script[list[str]]:
     """Return which nodes of a group reject a request, or if it `needs_all` are silent, and why. Raises Fenced."""
     found = []
-    for node, answer in (yield from call_each(run.cold_nodes(group), message, run.settings.patience)).items():
+    for node, answer in (yield from call_each(run.cold_nodes(group), message, run.settings.timeouts)).items():
         stop_if_fenced(node, answer)
         if not isinstance(answer, Pong) and (needs_all or not isinstance(answer, CallFailed)):
             found.append(f"{node}: {reason_of(answer)}")
@@ -170,7 +170,7 @@ def files_on_disks(run: SinkRun) -> Script[tuple[dict[str, int], list[str]]]:
     """
     files: dict[str, int] = {}
     unlisted: list[str] = []
-    patience, message = run.settings.patience, FileRemove([], run.epoch.number, partial=True)
+    timeouts, message = run.settings.timeouts, FileRemove([], run.epoch.number, partial=True)
     for group in run.cold_groups:
         if run.url_of(group):  # a node that is down has no file, and one that refuses may be making a PUT
             unlisted += yield from _refusals(run, group, message, needs_all=False)
@@ -179,23 +179,23 @@ def files_on_disks(run: SinkRun) -> Script[tuple[dict[str, int], list[str]]]:
             unlisted += [] if is_complete else [give_up(run, group).message]
             continue
         refused = yield from _refusals(run, group, message)
-        answers, reasons = yield from Query(AskDisks(), Disks, patience).ask_all(run.cold_nodes(group))
+        answers, reasons = yield from Query(AskDisks(), Disks, timeouts).ask_all(run.cold_nodes(group))
         unlisted += refused or [f"{node}: {reason}" for node, reason in reasons.items()]
         for node, answer in answers.items():
             for disk in range(len(answer.states)):
                 try:
-                    files.update(dict.fromkeys((yield from _files_on(node, disk, patience)), group))
+                    files.update(dict.fromkeys((yield from _files_on(node, disk, timeouts)), group))
                 except Unavailable as error:
                     unlisted.append(error.message)
     return files, unlisted
 
 
-def _files_on(node: str, disk: int, patience: Patience) -> Script[list[str]]:
+def _files_on(node: str, disk: int, timeouts: Timeouts) -> Script[list[str]]:
     """Return the cold files on a disk. Raises Unavailable unless it serves."""
     names: list[str] = []
     while True:
         cursor = names[-1] if names else ""
-        answers, reasons = yield from Query(DiskList(disk, cursor), Files, patience).ask_all([node])
+        answers, reasons = yield from Query(DiskList(disk, cursor), Files, timeouts).ask_all([node])
         if (answer := answers.get(node)) is None:
             raise Unavailable(f"{node} does not list disk {disk}: {reasons[node]}")
         names += answer.names

@@ -124,7 +124,7 @@ def _read_horizons(
     def is_whole(answer: Versions) -> bool:
         return len(answer.chosen) == 8 * len(systems) and len(answer.horizons) in (0, len(answer.chosen))
 
-    query = Query(AskVersions(systems, table), Versions, run.settings.patience, is_whole)
+    query = Query(AskVersions(systems, table), Versions, run.settings.timeouts, is_whole)
     answer = yield from ask_any(run.view, nodes, query)
     horizons = unpack_i64(answer.horizons) or [MIN_TIMESTAMP] * len(systems)
     reported = zip(systems, unpack_i64(answer.chosen), horizons, strict=True)

@@ -126,7 +126,7 @@ def _prepare(run: SinkRun, groups: Sequence[int], work: SinkWork) -> Script[_Ord
     """Do what comes before the subtasks. Raises Fenced."""
     if run.url_of(groups[0]):  # all are under one prefix, and claims that overlap would fail
         nodes = {node: group for group in groups for node in run.cold_nodes(group)}
-        answering, _ = yield from Query(Ping(), Pong, run.settings.patience).ask_all(nodes)
+        answering, _ = yield from Query(Ping(), Pong, run.settings.timeouts).ask_all(nodes)
         yield from tokens_for(run, next((nodes[node] for node in answering), groups[0]))
     yield from run.timed("chunks", find_chunks(run, purge=work.purge, has_no_blocks=False))
     yield from run.timed("chunks", migrate_chunks(run, purge=work.purge))

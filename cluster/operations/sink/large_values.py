@@ -14,8 +14,8 @@ from ...model.timelines.heads import Head
 from .run import SinkRun, TableSink
 from .storage_calls import tables_in_use
 
-PURGE_PATIENCE_S = 30.0  # for an upload that pauses: its parts may be those of a value that has to be erased
-_PATIENCE_SHARE = 1 / 20  # of `erase_within`
+PURGE_WAIT_S = 30.0  # for an upload that pauses: its parts may be those of a value that has to be erased
+_WAIT_SHARE = 1 / 20  # of `erase_within`
 
 
 def collect_parts(run: SinkRun, erase_within_s: float, *, purge: bool) -> Script[list[TableSink]]:
@@ -25,7 +25,7 @@ def collect_parts(run: SinkRun, erase_within_s: float, *, purge: bool) -> Script
     """
     began_us, tables = run.time_us(), set[bytes]()
     within_s = erase_within_s or math.inf
-    patience_s = min(PURGE_PATIENCE_S if purge else ABANDONED_S, within_s * _PATIENCE_SHARE)
+    max_wait_s = min(PURGE_WAIT_S if purge else ABANDONED_S, within_s * _WAIT_SHARE)
     popped_s = 0.0 if purge else min(run.settings.keys_for_s, within_s * POPPED_SHARE)
 
     def waiting(timeline: bytes, from_us: int) -> Script[dict[Head, int]]:
@@ -34,7 +34,7 @@ def collect_parts(run: SinkRun, erase_within_s: float, *, purge: bool) -> Script
         purged_us = (run.settings.purges_changes_us or 0) if purge else 0
         return (yield from waiting_heads(run.view, timeline, max(from_us, purged_us)))
 
-    collector = Collector(run.view, run.settings.write_timeout_s, patience_s, popped_s, waiting)
+    collector = Collector(run.view, run.settings.write_timeout_s, max_wait_s, popped_s, waiting)
     try:
         # A replica that is behind may not know of a table's first large value. Other runs leave that to the next one.
         names = yield from _tables(run, of_majority=purge)

@@ -30,14 +30,14 @@ from .run_record import Fenced
 
 _FAILED_FILES = 3  # in a row, until the store is blamed: one bad object must not hold up the others
 _SHOWN_REASONS = 3
-_PATIENCE = 6  # times `call_timeout_s`: the node repeats slow requests itself
+_TIMEOUT_FACTOR = 6  # times `call_timeout_s`: the node repeats slow requests itself
 _SLOWEST_BYTES_PER_S = 1 << 19  # of a file that is written and read back
 
 
 def greet_stores(run: SinkRun) -> Script[None]:
     """Announce the run's epoch to the nodes that respond, and claim the prefixes. Raises Fenced."""
     for group in run.object_groups:
-        answers = yield from call_each(run.cold_nodes(group), FileRemove([], run.epoch.number), run.settings.patience)
+        answers = yield from call_each(run.cold_nodes(group), FileRemove([], run.epoch.number), run.settings.timeouts)
         for node, answer in answers.items():
             stop_if_fenced(node, answer)
             if isinstance(answer, CallFailed):
@@ -122,7 +122,7 @@ def node_for(run: SinkRun, group: int, attempt: int) -> Script[str]:
 def patient_call(run: SinkRun, node: str, message: Message, file_bytes: int = 0) -> Call:
     """Return a call that waits for a slow store as long as the node answers pings. `file_bytes`: that it must PUT."""
     usual_s = run.settings.call_timeout_s
-    return Call(node, message, _PATIENCE * usual_s + file_bytes / _SLOWEST_BYTES_PER_S, usual_s, usual_s)
+    return Call(node, message, _TIMEOUT_FACTOR * usual_s + file_bytes / _SLOWEST_BYTES_PER_S, usual_s, usual_s)
 
 
 def give_up(run: SinkRun, group: int, reasons: Sequence[str] = ()) -> StoreFailed:

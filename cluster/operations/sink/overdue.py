@@ -41,7 +41,7 @@ def _has_rows(view: View, table: bytes, cut_offs: CutOffs, settings: SinkSetting
     """Return whether any row of a table would sink by these cut-offs."""
 
     def page_of(group: int, scan: Scan) -> Script[Scanned]:
-        return ask_any(view, view.routing.storage_nodes(group), Query(scan, Scanned, settings.patience))
+        return ask_any(view, view.routing.storage_nodes(group), Query(scan, Scanned, settings.timeouts))
 
     for group in groups_to_list(view):
         bucket, cursor = 0, b""

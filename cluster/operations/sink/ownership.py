@@ -28,7 +28,7 @@ from ...base.support.majority import is_majority
 from ...errors import ProtocolError, Rejected, TimeTierError, Unavailable
 from ...former_paths import pickled_by_former_path
 from ...infra.scripting.effects import Script, Sleep
-from ...infra.scripting.replicas import Patience, Query, ask_any
+from ...infra.scripting.replicas import Query, Timeouts, ask_any
 from ...infra.scripting.view import View
 from ...model.keys import item_key
 from ...model.messages import PUT, AskFolderStamp, AskMarkers, FolderStamp, Marker, Markers, Pong, PutMarker
@@ -190,7 +190,7 @@ def _require_own(view: View, url: str, markers: Markers, claim: _Claim, stamps: 
 
 def _read_markers(view: View, settings: SinkSettings, group: int) -> Script[tuple[str, Markers]]:
     """Return the markers, and the node that has read them. Raises Unavailable."""
-    topology, query = view.routing.topology, Query(AskMarkers(), Markers, Patience(settings.call_timeout_s))
+    topology, query = view.routing.topology, Query(AskMarkers(), Markers, Timeouts(settings.call_timeout_s))
 
     def read(view: View, node: str) -> Script[tuple[str, Markers]]:
         return node, (yield from query(view, node))
@@ -207,8 +207,8 @@ def _write_markers(view: View, settings: SinkSettings, node: str, claim: _Claim,
     marker = Marker(claim.tokens[0], topology.cluster_id, topology.namespace, claim.stamps)
     for number in (1, 2):
         try:
-            yield from Query(PutMarker(number, marker), Pong, settings.patience).ask(node)
-            answer = yield from Query(AskMarkers(), Markers, settings.patience).ask(node)
+            yield from Query(PutMarker(number, marker), Pong, settings.timeouts).ask(node)
+            answer = yield from Query(AskMarkers(), Markers, settings.timeouts).ask(node)
         except Unavailable as error:
             view.suspect(node)
             return error.message
@@ -227,7 +227,7 @@ def _write_markers(view: View, settings: SinkSettings, node: str, claim: _Claim,
 def _read_stamps(view: View, settings: SinkSettings) -> Script[list[str]]:
     """Return the stamps by replica, "" for a node that is silent. Raises Unavailable without a majority."""
     nodes = view.routing.storage_nodes(0)
-    query = Query(AskFolderStamp(), FolderStamp, settings.patience, lambda answer: bool(answer.text))
+    query = Query(AskFolderStamp(), FolderStamp, settings.timeouts, lambda answer: bool(answer.text))
     answers, reasons = yield from query.ask_all(nodes)
     if not is_majority(len(answers), len(nodes)):
         raise Unavailable(f"storage group 0 does not identify its folders: {next(iter(reasons.values()))}")

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from ...infra.scripting.rate_limits import NO_LIMITS, RateLimits
-from ...infra.scripting.replicas import Patience
+from ...infra.scripting.replicas import Timeouts
 from ...model.blocks.striping import STRIPE_LIMITS, StripeLimits
 from ...model.config import defaults
 
@@ -72,8 +72,8 @@ class SinkSettings:
     expects_long_stops: bool = False
 
     @property
-    def patience(self) -> Patience:
-        return Patience(self.call_timeout_s, attempts=self.attempts, pause_s=self.back_off_s)
+    def timeouts(self) -> Timeouts:
+        return Timeouts(self.call_timeout_s, attempts=self.attempts, pause_s=self.back_off_s)
 
 
 def settings_of(config: SinkConfig) -> SinkSettings:

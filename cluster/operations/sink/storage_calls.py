@@ -68,7 +68,7 @@ def tables_in_use(
         return [name for name in answer.names if not is_internal(name)] + expiring
 
     names = yield from stored_tables(
-        view, settings.patience, in_use, any_will_do=any_will_do, of_majority=of_majority, groups=groups
+        view, settings.timeouts, in_use, any_will_do=any_will_do, of_majority=of_majority, groups=groups
     )
     return sorted(names)
 
@@ -108,7 +108,7 @@ def deletions(
         left = [timeline for timeline in floors if timeline not in found]
         count = len(left)
         message = Check(left, pack_i64([-1] * count), bytes((POINT,)) * count, [_NO_ITEM] * count, bytes(4 * count))
-        query = Query(message, Checked, settings.patience, lambda one: len(one.wiped) == len(one.chosen) == 8 * count)
+        query = Query(message, Checked, settings.timeouts, lambda one: len(one.wiped) == len(one.chosen) == 8 * count)
         answer = yield from query(view, node)
         answers = list(zip(left, unpack_i64(answer.chosen), unpack_i64(answer.wiped), strict=True))
         erased = {left[one.index]: one.deleted_spans for one in answer.erased if one.index < count}
@@ -184,7 +184,7 @@ def _read_links_of(
     before, first_version = b"", 0
     while True:
         message = Check([timeline], pack_i64([-1]), bytes((RANGE,)), [before], pack_u32([_LINKS_PER_PAGE]))
-        page = yield from Query(message, Checked, settings.patience, _is_page)(view, node)
+        page = yield from Query(message, Checked, settings.timeouts, _is_page)(view, node)
         _require_version(node, unpack_i64(page.chosen)[0], version)
         if not before:
             first_version = unpack_i64(page.chosen)[0]

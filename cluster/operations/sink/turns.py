@@ -113,5 +113,5 @@ def _filling_groups(run: SinkRun) -> Script[set[int]]:
     """Return the storage groups of which a replica reports that it is short of disk space."""
     routing = run.view.routing
     groups = {node: group for group in run.storage_groups for node in routing.storage_nodes(group)}
-    answers, _ = yield from Query(AskSpace(), SpaceUsed, run.settings.patience).ask_all(groups)
+    answers, _ = yield from Query(AskSpace(), SpaceUsed, run.settings.timeouts).ask_all(groups)
     return {groups[node] for node, answer in answers.items() if answer.is_scarce}

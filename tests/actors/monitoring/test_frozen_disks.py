@@ -31,7 +31,7 @@ def test_a_silent_actor_is_stalled_only_if_its_folder_hangs(ray_session: None, n
     seen: list[ClusterStatus] = []
 
     def states() -> dict[str, str]:
-        seen.append(cluster_status(namespace, patience_s=2.0 + len(seen), data_dir=tmp_path))
+        seen.append(cluster_status(namespace, max_wait_s=2.0 + len(seen), data_dir=tmp_path))
         return {one["node"]: one["state"] for one in (seen[-1]["router"], *seen[-1]["nodes"])}
 
     try:

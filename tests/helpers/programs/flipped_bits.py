@@ -49,7 +49,7 @@ ERASED = "erased"
 NODE = "storage-0-0"
 OLD_S, RECENT_S = 1_000_000_000, 1_700_000_000
 _TAIL_BYTES = 1_500  # of a table file: its filter, index and footer
-_PATIENCE_S = 30.0
+_MAX_WAIT_S = 30.0
 
 Values = dict[int, bytes]  # by timestamp
 
@@ -112,7 +112,7 @@ def _short_waits() -> Iterator[None]:
 
 def _drain(store: LocalStore) -> list[tuple[object, bytes]]:
     found: list[tuple[object, bytes]] = []
-    with store.table("t").consume("g", concurrency=50, drain=True, timeout_s=_PATIENCE_S) as consumer:
+    with store.table("t").consume("g", concurrency=50, drain=True, timeout_s=_MAX_WAIT_S) as consumer:
         for work in consumer:
             found += [(work.owner, change.value) for change in work.changes]
             work.done(wait=False)
@@ -172,7 +172,7 @@ def _flip(folder: Path, random: Random) -> str:
 
 
 def _await_scrubbing(store: LocalStore) -> None:
-    deadline = time.monotonic() + _PATIENCE_S
+    deadline = time.monotonic() + _MAX_WAIT_S
     while True:
         node = store.status()["nodes"][NODE]
         if node["state"] == "voting" and (node.get("storage_scrub") or {}).get("last_ended_at"):

@@ -143,7 +143,7 @@ def test_what_cannot_work_is_refused_before_the_first_node_goes(folder: Path, mo
         (folder / "tls.pem").write_text(TLS_PEM)
         assert status == 1
         assert "network.tls_cert" in error
-    monkeypatch.setattr("timetier.actors.control.change_lock.PATIENCE_S", 0.0)
+    monkeypatch.setattr("timetier.actors.control.change_lock.MAX_WAIT_S", 0.0)
     with change_lock(NAMESPACE):
         assert "another `timetier restart`" in run("restart")[1]
     assert nodes("pid") == before

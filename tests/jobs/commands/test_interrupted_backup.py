@@ -10,7 +10,7 @@ import pytest
 import timetier
 from programs.releases import this_release
 from servers.cloud_stores import BUCKET, cloud_store, error_xml, use_dummy_credentials
-from timetier.cluster.infra.object_stores.files import PATIENCE_S
+from timetier.cluster.infra.object_stores.files import MAX_WAIT_S
 
 
 @pytest.mark.long
@@ -28,6 +28,6 @@ def test_the_command_ends_without_waiting_for_the_store(
             try:
                 assert any("trying again" in line for line in backup.stderr or ())
                 backup.send_signal(number)
-                assert backup.wait(PATIENCE_S / 3) == 128 + number
+                assert backup.wait(MAX_WAIT_S / 3) == 128 + number
             finally:
                 backup.kill()

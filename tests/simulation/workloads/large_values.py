@@ -66,7 +66,7 @@ def shrink_parts(patches: pytest.MonkeyPatch) -> None:
         patches.setattr(module, "MAX_VALUE_BYTES", _SMALL_BYTES)
     patches.setattr(upload, "ENTRY_BYTES", 600)
     patches.setattr(reading, "READ_BYTES", 1_200)
-    patches.setattr(large_values, "PURGE_PATIENCE_S", 0.2)
+    patches.setattr(large_values, "PURGE_WAIT_S", 0.2)
 
 
 class LargeValueUsers:

@@ -42,7 +42,8 @@ def tighten_scans(patches: pytest.MonkeyPatch, *, has_earlier: bool) -> None:
         scans, listing = module("access.datasets.whole_table"), module("access.catalog.timeline_listing")
         for name, value in (("LISTED", 3), ("ASKED", 2), ("STEP_BYTES", 400)):
             patches.setattr(scans, name, value)
-        patches.setattr(scans, "_PATIENCE", scans._PATIENCE._replace(timeout_s=0.1))
+        name = "_TIMEOUTS" if hasattr(scans, "_TIMEOUTS") else "_PATIENCE"  # as in 0.9
+        patches.setattr(scans, name, getattr(scans, name)._replace(timeout_s=0.1))
         patches.setattr(listing, "OF_CLIENTS", listing.OF_CLIENTS._replace(timeout_s=0.1))
 
 

@@ -254,7 +254,7 @@ def tighten(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(subscriptions, "TIMELINES_PER_REQUEST", 1)
     patch.setattr(subscriptions, "BUFFER_ENTRIES", 3)
     patch.setattr(subscriptions, "POLL_S", 0.7)
-    patch.setattr(subscriptions, "PATIENCE_S", 0.5)
+    patch.setattr(subscriptions, "MAX_WAIT_S", 0.5)
     patch.setattr(subscriptions, "PING_S", 0.2)
     patch.setattr(subscriptions, "STAY_S", 2.0)
     patch.setattr(watch, "PAGE_ITEMS", 2)

@@ -44,7 +44,7 @@ from ..whole_values import WholeValues
 
 T = TypeVar("T")
 
-PATIENCE_S = 1.0  # of an urgent read, for each step that may need the cold tier
+MAX_WAIT_S = 1.0  # of an urgent read, for each step that may need the cold tier
 _PAGES_AT_ONCE = 25
 
 
@@ -110,7 +110,7 @@ class DirectGroup:
         view, batches = self._store.view, list[OwnerChanges]()
         while owners and room > 0:
             try:
-                async with asyncio.timeout(PATIENCE_S if is_urgent else None):
+                async with asyncio.timeout(MAX_WAIT_S if is_urgent else None):
                     some = await self._run(read_beyond_logs(view, owners[:_PAGES_AT_ONCE]))
             except TimeoutError:
                 break
@@ -134,7 +134,7 @@ class DirectGroup:
             size = bytes_of(batch)
             if not all(is_whole(change.id, change.value) for change in batch.changes):
                 try:
-                    async with asyncio.timeout(PATIENCE_S * (1 + size / BATCH_BYTES) if is_urgent else None):
+                    async with asyncio.timeout(MAX_WAIT_S * (1 + size / BATCH_BYTES) if is_urgent else None):
                         batch = batch if is_slow else await self._with_whole_values(batch)
                 except TimeoutError:
                     is_slow = True

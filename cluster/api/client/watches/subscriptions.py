@@ -43,7 +43,7 @@ _log = logging.getLogger(__name__)
 
 TIMELINES_PER_REQUEST = 250  # a node checks each of them while its other requests wait
 POLL_S = 30.0  # longest wait of a request
-PATIENCE_S = 15.0  # added to that wait, it gives the time-out of the request
+MAX_WAIT_S = 15.0  # added to that wait, it gives the time-out of the request
 PING_S = 3.0  # a node with a waiting request is pinged this often
 STAY_S = 120.0  # after about this long the timelines of a node move to another one
 FIRST_PAUSE_S = 0.02
@@ -460,7 +460,7 @@ class _LongPoll:
     def _call(self, message: WatchChanges, wait_s: float) -> Script[Message | CallFailed]:
         view = self._subscriptions.view
         silence_s = view.silence_s(self._node, stays=True)
-        (answer,) = yield [Call(self._node, message, wait_s + PATIENCE_S, PING_S, silence_s)]
+        (answer,) = yield [Call(self._node, message, wait_s + MAX_WAIT_S, PING_S, silence_s)]
         result: Message | CallFailed = answer
         return result
 
@@ -478,7 +478,7 @@ class _LongPoll:
             elif view.now() >= self._leaves_at:
                 self._give_up("another one may know more", pause=False)
                 end = WatchChanges(subscriptions.name, True, [], b"", 0)
-                subscriptions.transport.begin(self._node, end, PATIENCE_S, lambda _: None)
+                subscriptions.transport.begin(self._node, end, MAX_WAIT_S, lambda _: None)
             else:
                 self._schedule_send()
         elif isinstance(answer, WatchedChanges):

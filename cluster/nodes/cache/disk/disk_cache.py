@@ -30,7 +30,7 @@ from .segment_files import SegmentFiles
 SEGMENTS = 64
 MAX_PAGE_BYTES = 256 << 10
 MAX_READING_BYTES = 32 << 20
-PATIENCE_S = 0.1  # after which a read of the disk is a miss
+MAX_WAIT_S = 0.1  # after which a read of the disk is a miss
 TICK_S = 0.1
 _WRITE_BYTES = 256 << 10  # that are written without waiting for the next tick
 _ANSWER_S = 0.002  # before they are, so that the reads which have brought them are answered first
@@ -117,7 +117,7 @@ class DiskCache:
         return not (self._segments or self._unwritten)
 
     def load(self, timelines: Iterable[bytes], then: Callable[[Loaded], None]) -> None:
-        """Call `then` with the pages that are found: at once if the kernel has them, else within `PATIENCE_S`."""
+        """Call `then` with the pages that are found: at once if the kernel has them, else within `MAX_WAIT_S`."""
         loaded: Loaded = {}
         waiting: list[_Place] = []
         room = MAX_READING_BYTES - self._reading_bytes
@@ -140,9 +140,9 @@ class DiskCache:
             return
         load = _Load(waiting, loaded, then)
         self._count_reads(load, 1)
-        patience = asyncio.get_running_loop().call_later(PATIENCE_S, self._give_up, load)
+        timeouts = asyncio.get_running_loop().call_later(MAX_WAIT_S, self._give_up, load)
         jobs = [partial(self._read, load, waiting[at::_JOBS]) for at in range(min(_JOBS, len(waiting)))]
-        self._files.readers.run(jobs, partial(self._was_read, load, patience))
+        self._files.readers.run(jobs, partial(self._was_read, load, timeouts))
 
     def _count_reads(self, load: _Load, sign: int) -> None:
         self._reads += sign * len(load.places)
@@ -158,11 +158,11 @@ class DiskCache:
         """No further read waits for the disk until this one has returned."""
         load.is_late = True
         self._late_loads += 1
-        self._note(f"reads take more than {PATIENCE_S:g} s")
+        self._note(f"reads take more than {MAX_WAIT_S:g} s")
         self._finish(load)
 
-    def _was_read(self, load: _Load, patience: asyncio.TimerHandle, error: Exception | None) -> None:
-        patience.cancel()
+    def _was_read(self, load: _Load, timeouts: asyncio.TimerHandle, error: Exception | None) -> None:
+        timeouts.cancel()
         self._count_reads(load, -1)
         if error is not None:
             self._note(f"a read has failed: {error}")

@@ -66,7 +66,7 @@ class ReadTimeouts:
         `rounds`: number of earlier attempts: each doubles the time-out, so that a slow request eventually succeeds.
         """
         times = 1 << min(rounds, 6)
-        at_work_s = self.flushes.patience_s(self.clock(), self._settings.work_timeout_s * times, math.inf)
+        at_work_s = self.flushes.max_wait_s(self.clock(), self._settings.work_timeout_s * times, math.inf)
         quiet_s = self.quiet_within(node, left_s, times)
         return Call(node, message, max(0.001, min(at_work_s, left_s)), quiet_s, quiet_s)
 

@@ -16,7 +16,7 @@ from ..state.timeline import IncomingState, Timeline
 from .acceptor import next_piece
 
 # In multiples of `fetch_timeout_s`:
-MAX_PATIENCE = 30
+MAX_WAIT = 30
 MAX_SILENCE = 60
 CHECK_EVERY = 0.1
 
@@ -78,7 +78,7 @@ class IncomingStates:
         self._core.timelines.note_copied(timeline.key, sum(map(len, piece.row_keys)) + sum(map(len, piece.rows)))
         add_rows(timeline.key, incoming, list(zip(piece.row_keys, piece.rows, strict=True)))
         incoming.needs_system = max(incoming.needs_system, piece.needs_system)
-        incoming.patient_until = now + timeout_s + min(now - incoming.began, MAX_PATIENCE * timeout_s)
+        incoming.patient_until = now + timeout_s + min(now - incoming.began, MAX_WAIT * timeout_s)
         if piece.next:
             self.stage(timeline, incoming)
             incoming.expected, timeline.asked_until = piece.next, now + timeout_s

@@ -220,7 +220,7 @@ class Intake:
         if message.aliases or any_keyed(message.request_ids):
             self._check_receipts(message, found)
         size = sum(map(len, message.values)) + sum(map(len, message.keys))
-        pause_s = core.adaptive_timeout.patience_s(now, core.settings.accept_timeout_s, LONGEST_PAUSE_S)
+        pause_s = core.adaptive_timeout.max_wait_s(now, core.settings.accept_timeout_s, LONGEST_PAUSE_S)
         due = min(now + pause_s, columns.deadline)
         if due <= now or size > MAX_REQUEST_BYTES or not self.proposer.has_room(len(columns.seen), size):
             return range(len(columns.seen))

@@ -242,7 +242,7 @@ class Proposer:
         """Return the wait before a resend. Slow peers have the message already: resends would slow them further."""
         settings = self.core.settings
         pause_s = doubled_s(settings.accept_timeout_s, min(proposal.resends, 8), settings.resend_max_s)
-        return self.core.adaptive_timeout.patience_s(now, pause_s, LONGEST_PAUSE_S)
+        return self.core.adaptive_timeout.max_wait_s(now, pause_s, LONGEST_PAUSE_S)
 
     def _set_due(self, timeline: Timeline, proposal: Proposal, now: float) -> None:
         proposal.due = now + self._pause_s(proposal, now)

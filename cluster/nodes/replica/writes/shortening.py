@@ -62,7 +62,7 @@ class PendingCount:
 
     * `steps`: the pass in progress. `outcome`: why it has failed, else OK.
     * `asked`: ids of the requests that had arrived before it began.
-    * `patience_s`: a share of the time that callers wait for an answer.
+    * `max_wait_s`: a share of the time that callers wait for an answer.
     * `read_at`: when the last read was requested. `notified_at`, `reads`: of the last notice to callers, and since.
     * `may_lose`: items that writes may make useless in this pass. `is_exclusive`: they wait for all of it.
     """
@@ -70,7 +70,7 @@ class PendingCount:
     timeline: bytes
     items: ItemCounter
     asked: set[bytes]
-    patience_s: float
+    max_wait_s: float
     began: float
     notified_at: float
     steps: Generator[PartRead, CountedPart, None] | None = None
@@ -191,9 +191,9 @@ class Shortening:
         """Return the requests that wait no longer for a pass in progress."""
         self.holders.setdefault(timeline.key, count)
         if count.items.keep.appends:
-            if now >= count.read_at + count.patience_s:
+            if now >= count.read_at + count.max_wait_s:
                 return group
-            self._core.timers.wake_at(count.read_at + count.patience_s, timeline)
+            self._core.timers.wake_at(count.read_at + count.max_wait_s, timeline)
         return []
 
     def _end(
@@ -308,7 +308,7 @@ class Shortening:
         if (
             count.is_exclusive
             and replica_of(timeline.origin) != self._core.replica
-            and now > count.began + count.patience_s
+            and now > count.began + count.max_wait_s
         ):
             _fail(count, UNAVAILABLE, now)  # the request has to go to the replica that can hold these writers back
             return
@@ -359,7 +359,7 @@ class Shortening:
 
     def _notify(self, timeline: Timeline, count: PendingCount, now: float) -> None:
         """From time to time, tell all who wait for a long count to ask again: else they would try another replica."""
-        if count.steps is None or count.reads < _READS_PER_NOTICE or now < count.notified_at + count.patience_s:
+        if count.steps is None or count.reads < _READS_PER_NOTICE or now < count.notified_at + count.max_wait_s:
             return
         count.reads, count.notified_at = 0, now
         for waiter in list(timeline.waiting.values()):

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from ....errors import Unavailable
 from ....infra.scripting.effects import Script, Sleep, side_by_side
-from ....infra.scripting.replicas import Patience, Query
+from ....infra.scripting.replicas import Query, Timeouts
 from ....model.messages import AskRemains, BootId, ItemCounts, Message, RemainingRows, Remains
 from ...replica.paxos.rebuilding import Rebuild, version_above
 from ...replica.paxos.remains import read_remaining_rows, read_remains
@@ -16,7 +16,7 @@ from ..context import NodeContext
 from ..copying import ASK_S, POLL_S, STUCK_S
 from ..steps import Steps
 
-PATIENCE = Patience(160.0, ASK_S, ASK_S)  # with a peer that answers pings
+WAIT = Timeouts(160.0, ASK_S, ASK_S)  # with a peer that answers pings
 
 Request = TypeVar("Request", bound=Message)
 Response = TypeVar("Response", bound=Message)
@@ -73,7 +73,7 @@ class Rebuilder:
     ) -> Script[dict[int, Response]]:
         """Return the responses of all replicas to their requests, by number."""
         peers = self._node.peers()
-        asks = [Query(requests[peer], expected, PATIENCE).ask(node) for peer, node in peers.items()]
+        asks = [Query(requests[peer], expected, WAIT).ask(node) for peer, node in peers.items()]
         found = dict(zip(peers, (yield from side_by_side(asks)), strict=True))
         own = replica.core.replica
         found[own] = self._steps.of(replica)(lambda _: own_answer(requests[own]))

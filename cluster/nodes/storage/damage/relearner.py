@@ -17,7 +17,7 @@ from ....base.support.formatting import count
 from ....base.support.key_ranges import KeyRange, covers, union, without
 from ....errors import InvalidRequest, Unavailable
 from ....infra.scripting.effects import Script, Sleep
-from ....infra.scripting.replicas import Patience, Query
+from ....infra.scripting.replicas import Query, Timeouts
 from ....model.keys import bucket_prefix
 from ....model.messages import (
     ACCEPT_LOSS,
@@ -48,7 +48,7 @@ TASK = "relearning"
 NAMED = 1_000  # timelines in a `LossList`
 LONGEST_PAUSE_S = 10.0  # between two passes, unless these take long
 PAUSE_PER_PASS = 10
-LONGEST_PATIENCE_S = 160.0
+LONGEST_WAIT_S = 160.0
 NO_ACTION = 0
 
 _UNREPAIRED = (
@@ -71,7 +71,7 @@ class Relearner:
         self._rebuilder = Rebuilder(node, steps)
         self._batches = 0
         self._pause_s = RETRY_S
-        self._timeout = GrowingTimeout(STUCK_S, LONGEST_PATIENCE_S)  # for a peer that sends nothing
+        self._timeout = GrowingTimeout(STUCK_S, LONGEST_WAIT_S)  # for a peer that sends nothing
 
     def start(self) -> None:
         self._node.tasks.repeat(TASK, self._work, wake=self._wake)
@@ -188,8 +188,8 @@ class Relearner:
         """Return the lists of those peers that count; `left` is told why another doesn't."""
         asked = {peer: node for peer, node in peers.items() if peer in replica.confirmed}
         message = AskAccepted(replica.core.boot_id, 0, cursor, knows_losses=True)
-        patience = Patience(CALL_S + self._timeout.seconds, ASK_S, ASK_S)
-        query = Query(message, AcceptedList, patience, on_slow=self._timeout.double)
+        timeouts = Timeouts(CALL_S + self._timeout.seconds, ASK_S, ASK_S)
+        query = Query(message, AcceptedList, timeouts, on_slow=self._timeout.double)
         answers, reasons = yield from query.ask_all(asked.values())
         lists = {}
         for peer in peers.keys() - asked.keys():
@@ -223,7 +223,7 @@ class Relearner:
         step(lambda r: r.relearning.finish(batch, is_placement_unchanged=r.handover.placement is placement))
         for peer, entries in batch.unsettled.items():
             settle = Settle(list(entries), pack_i64(list(entries.values())), int(1000 * RETRY_S))
-            yield from Query(settle, Settled, Patience(ASK_S)).ask_all([self._node.peers()[peer]])
+            yield from Query(settle, Settled, Timeouts(ASK_S)).ask_all([self._node.peers()[peer]])
         yield Sleep(self._node.pause_after_copying_s(replica.core.timelines.relearned_bytes - received_before))
         if self._left is None:  # else it is a routine pass, which would look like progress for ever
             self._batches += 1

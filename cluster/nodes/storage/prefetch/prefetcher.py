@@ -17,7 +17,7 @@ of maintenance, of lists and of scans. The event loop still waits for the disk w
   that the page cache normally serves;
 * times a read.
 
-A message that has waited for `PATIENCE_S`, or for which there is no more room, is handled without its blocks. So a node
+A message that has waited for `MAX_WAIT_S`, or for which there is no more room, is handled without its blocks. So a node
 whose disk hangs stops responding altogether, which is how clients and peers know to do without it.
 """
 
@@ -57,7 +57,7 @@ logger = logging.getLogger(__name__)
 THREADS = 16
 THREADS_OF_A_MESSAGE = 8
 THREADS_OF_A_SLICE = 4  # with maintenance and a long answer at once, half of all threads are left for clients
-PATIENCE_S = 1.0
+MAX_WAIT_S = 1.0
 MAX_MESSAGES = 1_024  # that wait
 MAX_BYTES = 16 << 20  # of those, unless it is only one
 MAX_NEEDS = 50_000  # that threads have not finished
@@ -164,7 +164,7 @@ class Prefetcher:
 
     def check(self) -> None:
         """End the waits that have lasted too long, and keep the loader up to date. Called several times a second."""
-        while self._waiting and next(iter(self._waiting)).since <= self._node.now() - PATIENCE_S:
+        while self._waiting and next(iter(self._waiting)).since <= self._node.now() - MAX_WAIT_S:
             self._give_up_oldest()
         loader = self._loader
         if loader is not None and not self._is_refreshing and loader.is_outdated:

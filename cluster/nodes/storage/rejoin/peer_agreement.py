@@ -11,7 +11,7 @@ from collections.abc import Callable
 from itertools import permutations
 
 from ....infra.scripting.effects import Script, Sleep
-from ....infra.scripting.replicas import Patience, Query
+from ....infra.scripting.replicas import Query, Timeouts
 from ....model.messages import AskJournals, AskLosses, Journals, LossList, Position
 from ..copying import ASK_S, RETRY_S
 
@@ -23,7 +23,7 @@ def until_peers_agree(nodes: dict[int, str], is_needed: Callable[[], bool]) -> S
     """
     ends: dict[int, Position] = {}
     while is_needed():
-        answers, reasons = yield from Query(AskJournals(), Journals, Patience(ASK_S)).ask_all(nodes.values())
+        answers, reasons = yield from Query(AskJournals(), Journals, Timeouts(ASK_S)).ask_all(nodes.values())
         if not reasons:
             journals = {peer: answers[node] for peer, node in nodes.items()}
             ends = ends or {peer: journal.end for peer, journal in journals.items()}
@@ -35,5 +35,5 @@ def until_peers_agree(nodes: dict[int, str], is_needed: Callable[[], bool]) -> S
 
 
 def _are_whole(nodes: dict[int, str]) -> Script[bool]:
-    answers, reasons = yield from Query(AskLosses(), LossList, Patience(ASK_S)).ask_all(nodes.values())
+    answers, reasons = yield from Query(AskLosses(), LossList, Timeouts(ASK_S)).ask_all(nodes.values())
     return not reasons and all(answer == LossList() for answer in answers.values())

@@ -14,7 +14,7 @@ from typing import TypeVar, cast
 from ....base.status.storage import RejoinStatus
 from ....errors import Unavailable
 from ....infra.scripting.effects import Script, Sleep
-from ....infra.scripting.replicas import Patience, Query
+from ....infra.scripting.replicas import Query, Timeouts
 from ....model.messages import (
     NO_BOOT_ID,
     AcceptedList,
@@ -37,7 +37,7 @@ M = TypeVar("M", bound=Message)
 
 TURN_BYTES = 64 << 10  # fetched between two pauses
 BUSY_PAUSE_S = 0.01  # between two lists; else each round trip of a write would wait for one
-_PATIENCE = Patience(CALL_S)
+_TIMEOUTS = Timeouts(CALL_S)
 _BEHIND_ALL = b"\xff"  # a cursor after which there is no timeline
 
 
@@ -93,7 +93,7 @@ def find_missing(nodes: dict[int, str]) -> Script[str]:
 
 def _ask_once(nodes: dict[int, str]) -> Script[tuple[list[BootIds], str]]:
     """Return the peers' responses about their boots, and which peer does not vote."""
-    answers, reasons = yield from Query(AskBootIds(), BootIds, Patience(ASK_S)).ask_all(nodes.values())
+    answers, reasons = yield from Query(AskBootIds(), BootIds, Timeouts(ASK_S)).ask_all(nodes.values())
     missing = ""
     noted = [boot_id for answer in answers.values() for boot_id in answer.noted]
     for peer, node in nodes.items():
@@ -178,7 +178,7 @@ class Rejoin:
             answers = []
             if rebalancing is not None:
                 for peer in self._nodes:
-                    answers.append((yield from self._try(peer, Query(ApplyRebalancing(rebalancing), Pong, _PATIENCE))))
+                    answers.append((yield from self._try(peer, Query(ApplyRebalancing(rebalancing), Pong, _TIMEOUTS))))
             if None in answers or not (yield from self._has_donor(rebalancing)):
                 yield Sleep(RETRY_S)
                 continue
@@ -190,7 +190,7 @@ class Rejoin:
         if rebalancing is None or rebalancing.done:
             return True
         for peer in self._nodes:
-            answer = yield from self._try(peer, Query(AskArrived(), Arrived, _PATIENCE))
+            answer = yield from self._try(peer, Query(AskArrived(), Arrived, _TIMEOUTS))
             if answer is not None and not answer.missing:
                 return True
         self.progress.reason = "waiting until a peer has copied the buckets that have moved to this group"
@@ -251,7 +251,7 @@ class Rejoin:
 
     def _list(self, peer: int, bucket: int, cursor: bytes) -> Script[AcceptedList | None]:
         message = AskAccepted(self._step(lambda replica: replica.core.boot_id), bucket, cursor, knows_losses=True)
-        return self._try(peer, Query(message, AcceptedList, self._timeout.patience(), on_slow=self._timeout.double))
+        return self._try(peer, Query(message, AcceptedList, self._timeout.timeouts(), on_slow=self._timeout.double))
 
     def _try(self, peer: int, query: Query[M]) -> Script[M | None]:
         """Return a peer's answer; None if there is none, with the reason in `progress`."""

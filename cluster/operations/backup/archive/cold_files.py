@@ -136,7 +136,7 @@ class ColdTier:
         self._transport = transport
         self._settings = settings
         self._limiter = limiter
-        self._patience_s = max_wait_s
+        self._max_wait_s = max_wait_s
         self._listed: dict[str, dict[str, int]] = {}  # size by file, for each node that was asked
         self._listing = asyncio.Lock()
         self._silent_since: dict[int, float] = {}  # by group: when it was first asked for a piece, after its last one
@@ -242,7 +242,7 @@ class ColdTier:
         `open_pieces`: returns the file's bytes from the beginning; may raise Corrupt. Raises the error with which a
         node rejects the file, Unavailable if a node is unavailable for too long.
         """
-        ends_s = self._view.now() + self._patience_s
+        ends_s = self._view.now() + self._max_wait_s
         while True:
             try:
                 return await self._put(file, open_pieces)

@@ -146,8 +146,8 @@ class LoneDump:
         """
         view, node = self._view, self._replica.node
         query = DumpSurvivor(position.query(self._settings, known), skips_damage=True)
-        patience = self._settings.patience._replace(attempts=_DUMP_ATTEMPTS)
-        answer = yield from ask_any(view, [node], Query(query, Dumped, patience))
+        timeouts = self._settings.timeouts._replace(attempts=_DUMP_ATTEMPTS)
+        answer = yield from ask_any(view, [node], Query(query, Dumped, timeouts))
         self.unreadable.update(answer.unreadable)
         page, states = page_of(answer, position), []
         for state, version in zip(page.states, unpack_i64(answer.systems), strict=True):

@@ -25,7 +25,7 @@ from ....base.support.backoff import doubled_s
 from ....base.support.majority import is_majority, majority_of
 from ....errors import Unavailable
 from ....infra.scripting.effects import CallFailed, Script, Sleep, reason_of
-from ....infra.scripting.replicas import Patience, call_each
+from ....infra.scripting.replicas import Timeouts, call_each
 from ....infra.scripting.view import View
 from ....model.incarnations import current
 from ....model.messages import (
@@ -44,7 +44,7 @@ from ....model.placement.bucket_set import BucketSet, Mask
 from ....model.placement.routing import Routing
 from ..salvage.survivors import with_survivors_hint
 
-PATIENCE_S = 60.0  # outlasts the restart of a node
+MAX_WAIT_S = 60.0  # outlasts the restart of a node
 _PAUSE_S, _LONGEST_PAUSE_S = 0.1, 2.0
 _CALL_S, _LONGEST_CALL_S = 0.5, 5.0
 _LEAST_HOLD_S = 0.1
@@ -66,7 +66,7 @@ Cut = Mapping[int, GroupCut]
 
 def take_cut(view: View, wanted: Mask) -> Script[Cut]:
     """Return a cut of some buckets. The caller renews and ends it. Raises Unavailable."""
-    ends_s, attempt = view.now() + PATIENCE_S, 0
+    ends_s, attempt = view.now() + MAX_WAIT_S, 0
     while wanted.any():
         try:
             return (yield from _attempt(view, wanted, attempt))
@@ -102,32 +102,32 @@ def lacks_cut(answer: object) -> bool:
 
 def _ask_holders(cut: Cut, kind: type[RenewCut | EndCut], timeout_s: float) -> Script[dict[str, Message | CallFailed]]:
     name = next((one.name for one in cut.values()), "")
-    return call_each((node for one in cut.values() for node in one.nodes), kind(name), Patience(timeout_s))
+    return call_each((node for one in cut.values() for node in one.nodes), kind(name), Timeouts(timeout_s))
 
 
 def _attempt(view: View, wanted: Mask, attempt: int) -> Script[Cut]:
     """Raises Unavailable."""
     routing, name = view.routing, view.random.randbytes(8).hex()
     nodes = [node for group in range(routing.topology.storage_groups) for node in routing.storage_nodes(group)]
-    patience = Patience(doubled_s(_CALL_S, attempt, _LONGEST_CALL_S))
-    answers = yield from call_each(nodes, PrepareCut(), patience)  # writers must not wait for a replica that is silent
+    timeouts = Timeouts(doubled_s(_CALL_S, attempt, _LONGEST_CALL_S))
+    answers = yield from call_each(nodes, PrepareCut(), timeouts)  # writers must not wait for a replica that is silent
     ready = [node for node in nodes if isinstance(answers[node], Pong)]
     _require_majorities(routing, wanted, ready, answers)
     asked_s = view.now()
-    yield from call_each(ready, Ping(), patience)
+    yield from call_each(ready, Ping(), timeouts)
     hold_s = doubled_s(_LEAST_HOLD_S, attempt, _LONGEST_CALL_S) + _ROUND_TRIPS_OF_A_HOLD * (view.now() - asked_s)
-    begun = yield from call_each(ready, BeginCut(name, round(1_000 * hold_s)), Patience(hold_s / 2))
-    resumed = yield from call_each(ready, ResumeFlushes(name), patience)
+    begun = yield from call_each(ready, BeginCut(name, round(1_000 * hold_s)), Timeouts(hold_s / 2))
+    resumed = yield from call_each(ready, ResumeFlushes(name), timeouts)
     answers |= {node: resumed[node] if isinstance(begun[node], Pong) else begun[node] for node in ready}
     held = current({node: answer for node, answer in answers.items() if isinstance(answer, CutHeld)})
     try:
         _require_majorities(routing, wanted, list(held), answers)
         cut = _cut_of(routing, name, wanted, held)
     except Unavailable:
-        yield from call_each(ready, EndCut(name), Patience(_CALL_S))
+        yield from call_each(ready, EndCut(name), Timeouts(_CALL_S))
         raise
     unused = {*ready} - {node for one in cut.values() for node in one.nodes}
-    yield from call_each(sorted(unused), EndCut(name), Patience(_CALL_S))
+    yield from call_each(sorted(unused), EndCut(name), Timeouts(_CALL_S))
     return cut
 
 

@@ -156,7 +156,7 @@ class CutDump:
 
     def _ask(self, nodes: Sequence[str], query: Message, want: type[M]) -> Script[dict[str, M]]:
         """Return the responses of all these replicas. Raises _Failed."""
-        answers = yield from call_each(nodes, query, self._settings.patience)
+        answers = yield from call_each(nodes, query, self._settings.timeouts)
         for node, answer in answers.items():
             if not isinstance(answer, want):
                 self._reason = f"{node}: {reason_of(answer)}"
@@ -203,7 +203,7 @@ class CutDump:
         yield [Call(node, _settle_of(its), 1.5 * _SETTLE_S) for node, its in held.items() if its]
         versions = {best.timeline: best.version for best in doubtful}
         query = AskCutRanks(self._cut.name, min(versions), max(versions) + b"\0", list(versions))
-        answers, _ = yield from Query(query, CutRanks, self._settings.patience).ask_all(self._nodes)
+        answers, _ = yield from Query(query, CutRanks, self._settings.timeouts).ask_all(self._nodes)
         again = _best_of(answers, min(one.end for one in answers.values())) if answers else []
         return {best.timeline: best for best in again if best.version - best.is_doubtful >= versions[best.timeline]}
 

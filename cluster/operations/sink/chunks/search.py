@@ -107,7 +107,7 @@ def _search_rows(run: SinkRun, group: int, placed: int) -> Script[None]:
     view, cursor = run.view, b""
     nodes = view.routing.storage_nodes(group)
     while True:
-        answers = yield from ask_majority(view, nodes, Query(AskChunks(cursor), FoundChunks, run.settings.patience))
+        answers = yield from ask_majority(view, nodes, Query(AskChunks(cursor), FoundChunks, run.settings.timeouts))
         if any(answer.placed != placed for answer in answers.values()):
             raise BucketsMoving(_MOVING)
         timelines = {timeline for answer in answers.values() for timeline in answer.timelines}

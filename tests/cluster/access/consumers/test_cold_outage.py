@@ -150,7 +150,7 @@ def test_many_workers_that_wait_for_the_cold_tier_do_not_use_up_their_token(tmp_
 
 @WAYS
 def test_a_cold_tier_that_is_always_slow_is_read_all_the_same(tmp_path, way, monkeypatch):
-    monkeypatch.setattr(direct, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(direct, "MAX_WAIT_S", 0.0)
 
     async def main(cluster):
         owners = await sunk_owners(cluster, 60)

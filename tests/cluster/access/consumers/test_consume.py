@@ -37,7 +37,7 @@ from timetier.jobs.commands.common import run_command
 
 pytestmark = pytest.mark.filterwarnings("ignore:timestamp=:UserWarning")  # these lie in 1970
 
-PATIENCE_S = 120.0
+MAX_WAIT_S = 120.0
 SHORT_LOG = {"log_keep_entries": 16, "request_id_entries": 8}
 CONFIG = {"buckets": 64, "storage": SHORT_LOG, "default_table": {"cold_after": "1d", "window": "1d"}}
 DAY_US = 86_400_000_000
@@ -60,7 +60,7 @@ def store(request: pytest.FixtureRequest, local: timetier.LocalStore) -> Iterato
 
 
 def consume(table: timetier.Table[Any], group: str = "g", **options: Any) -> timetier.Consumer[Any]:
-    return table.consume(group, **{"timeout_s": PATIENCE_S, **options})
+    return table.consume(group, **{"timeout_s": MAX_WAIT_S, **options})
 
 
 def drain(consumer: timetier.Consumer[Any], count: int) -> list[Change[Any]]:
@@ -86,7 +86,7 @@ def lag_of(local: timetier.Store) -> Any:
 
 
 def eventually(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + MAX_WAIT_S
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.01)
@@ -234,7 +234,7 @@ def test_tasks_work_on_several_owners_at_once_but_never_twice_on_one() -> None:
             assert most == 4
             assert list(values_by_owner(done).values()) == [[b"0", b"1", b"2", b"3", b"4"]] * 10
 
-    asyncio.run(asyncio.wait_for(scenario(), PATIENCE_S))
+    asyncio.run(asyncio.wait_for(scenario(), MAX_WAIT_S))
 
 
 @pytest.mark.medium
@@ -509,7 +509,7 @@ def test_an_idle_worker_waits_and_is_woken(
         assert len(reads) < 10
         threading.Timer(0.1, table.append, ("a", b"2")).start()
         began = time.monotonic()
-        while (page := table.changes(cursor, wait_s=PATIENCE_S)).changed != [("a", 2)]:
+        while (page := table.changes(cursor, wait_s=MAX_WAIT_S)).changed != [("a", 2)]:
             cursor = page.cursor
         assert drain(consumer, 1)[0].value == b"2" and time.monotonic() - began < 15, "no time-out has woken them"
 

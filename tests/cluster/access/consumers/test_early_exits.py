@@ -19,7 +19,7 @@ from timetier import InvalidRequest
 from timetier.cluster.access.consumers import group_calls
 from timetier.cluster.api.client.consumers import consumer as consumer_module
 
-from .test_consume import PATIENCE_S, consume, eventually, lag_of, local
+from .test_consume import MAX_WAIT_S, consume, eventually, lag_of, local
 from .test_progress import drained, program
 
 __all__ = ["local"]
@@ -328,7 +328,7 @@ serve()
 def test_a_consumer_and_its_work_stay_with_the_parent_of_a_fork(local):
     local.table("t").append_many([("ann", b""), ("bob", b"")])
     with program(local, FORKING) as parent:
-        lines = parent.communicate(timeout=PATIENCE_S)[0].splitlines()
+        lines = parent.communicate(timeout=MAX_WAIT_S)[0].splitlines()
     error = f"this consumer belongs to process {parent.pid}, which opened it before a fork"
     assert (parent.returncode, lines) == (0, [f"{error}: call consume() again in this process"] * 7)
     assert drained(local.table("t")) == []

@@ -23,7 +23,7 @@ from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 
 pytestmark = pytest.mark.medium
-PATIENCE_S = 120.0
+MAX_WAIT_S = 120.0
 
 
 @pytest.fixture
@@ -58,7 +58,7 @@ def test_a_key_belongs_to_the_workers_of_its_group_and_to_nobody_else(local: tim
         connect(local, "green", ("t", "a"), "consume") as green,
         connect(local, "writer", ("*",)) as writer,
         connect(local, "of-another-table", ("a",), "consume") as stranger,
-        blue.table("t").consume("g", timeout_s=PATIENCE_S) as consumer,
+        blue.table("t").consume("g", timeout_s=MAX_WAIT_S) as consumer,
     ):
         work = next(consumer)
         for owner, part in (("short", ""), ("long", "ü" * 10_000)):
@@ -97,7 +97,7 @@ def test_nothing_that_was_read_ahead_is_handed_out_after_erase(local: timetier.L
     local.table("t").append_many([("ann", b"secret"), ("bob", b"secret")])
     with (
         connect(local, "worker", ("t",), "consume") as remote,
-        (remote if over_http else local).table("t").consume("g", takeover_s=600, timeout_s=PATIENCE_S) as consumer,
+        (remote if over_http else local).table("t").consume("g", takeover_s=600, timeout_s=MAX_WAIT_S) as consumer,
     ):
         first = next(consumer)
         erase(local, other := "ann" if first.owner == "bob" else "bob")
@@ -126,15 +126,15 @@ def test_only_the_groups_that_may_know_an_erased_owner_get_its_name(local: timet
 
     table = local.table("t")
     table.append("ann", b"secret")
-    with table.consume("old", timeout_s=PATIENCE_S) as consumer:
+    with table.consume("old", timeout_s=MAX_WAIT_S) as consumer:
         next(consumer).retry()
     assert state("old") == ([b"ann"], 0)
     erase(local, "ann")
     assert state("old") == ([], 0)
-    with table.consume("old", timeout_s=PATIENCE_S) as consumer:
+    with table.consume("old", timeout_s=MAX_WAIT_S) as consumer:
         assert next(consumer).owner == "ann"
-    assert list(table.consume("new", drain=True, timeout_s=PATIENCE_S)) == [] and state("new") == ([], 2)
+    assert list(table.consume("new", drain=True, timeout_s=MAX_WAIT_S)) == [] and state("new") == ([], 2)
     table.append("ann", b"back")
-    with table.consume("newer", timeout_s=PATIENCE_S) as consumer:
+    with table.consume("newer", timeout_s=MAX_WAIT_S) as consumer:
         next(consumer).done()  # its "clear"
         assert [change.value for change in next(consumer).changes] == [b"back"]

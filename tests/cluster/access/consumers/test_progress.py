@@ -17,7 +17,7 @@ from timetier.cluster.api.client.sync_store import run_script
 from timetier.cluster.model.keys import timeline_key
 from timetier.cluster.model.timelines.partitions import partition_of
 
-from .test_consume import CONFIG, PATIENCE_S, consume, eventually, local, store, working
+from .test_consume import CONFIG, MAX_WAIT_S, consume, eventually, local, store, working
 
 __all__ = ["local", "store"]
 pytestmark = pytest.mark.medium
@@ -123,7 +123,7 @@ def test_tasks_end_their_work_by_its_outcome_and_work_that_is_held_is_named(capl
                 await asyncio.to_thread(eventually, lambda: "forgotten" in caplog.text)
                 await consumer.done_many(works)
 
-    asyncio.run(asyncio.wait_for(scenario(), PATIENCE_S))
+    asyncio.run(asyncio.wait_for(scenario(), MAX_WAIT_S))
 
 
 def test_an_owner_that_cannot_be_read_holds_up_only_itself_and_a_drain_says_why_it_does_not_end(local, monkeypatch):
@@ -193,7 +193,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 def test_a_signal_lets_work_finish_and_a_short_run_takes_over_from_a_worker_that_died_long_ago(local):
     local.table("t").append_many([(owner, b"") for owner in "abc"])
     with program(local, STOPPING) as child:
-        assert child.wait(PATIENCE_S) == -signal.SIGKILL
+        assert child.wait(MAX_WAIT_S) == -signal.SIGKILL
     local.advance_clock("1h")
     assert len(drained(local.table("t"), takeover_s=6)) == 2
 

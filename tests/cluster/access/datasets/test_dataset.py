@@ -360,7 +360,7 @@ def test_reading_on_the_thread_of_the_stores_own_loop_is_an_error_and_no_deadloc
         loop = asyncio.get_running_loop()
         assert await asyncio.to_thread(run_from_thread, loop, nothing()) == 1
         with pytest.raises(InvalidRequest, match="to_thread"):
-            run_from_thread(loop, nothing(), patience_s=0.05)
+            run_from_thread(loop, nothing(), max_wait_s=0.05)
 
     asyncio.run(body())
     ended = asyncio.new_event_loop()

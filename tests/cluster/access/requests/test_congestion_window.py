@@ -106,11 +106,11 @@ def test_a_slow_store_ends_no_call_and_a_silent_one_ends_them_all_at_the_time_ou
 
 def test_patience_rises_at_once_and_sinks_slowly() -> None:
     adaptive_timeout = AdaptiveTimeout()
-    assert adaptive_timeout.patience_s(0.0, 0.2, 5.0) == 0.2
+    assert adaptive_timeout.max_wait_s(0.0, 0.2, 5.0) == 0.2
     adaptive_timeout.note(1.0, 0.5)
     adaptive_timeout.note(1.0, 0.01)
-    assert adaptive_timeout.patience_s(1.0, 0.2, 5.0) == 2.0
-    assert 0.9 < adaptive_timeout.patience_s(11.0, 0.2, 5.0) < 1.1
-    assert adaptive_timeout.patience_s(100.0, 0.2, 5.0) == 0.2
+    assert adaptive_timeout.max_wait_s(1.0, 0.2, 5.0) == 2.0
+    assert 0.9 < adaptive_timeout.max_wait_s(11.0, 0.2, 5.0) < 1.1
+    assert adaptive_timeout.max_wait_s(100.0, 0.2, 5.0) == 0.2
     adaptive_timeout.note(100.0, 60.0)
-    assert adaptive_timeout.patience_s(100.0, 0.2, 5.0) == 5.0
+    assert adaptive_timeout.max_wait_s(100.0, 0.2, 5.0) == 5.0

@@ -203,7 +203,7 @@ def test_a_long_count_tells_its_caller_to_wait(tmp_path: Path, monkeypatch: pyte
     notify = shortening.Shortening._notify
 
     def impatient(self: Any, timeline: Any, count: shortening.PendingCount, *more: Any) -> Any:
-        count.patience_s = 0.0
+        count.max_wait_s = 0.0
         return notify(self, timeline, count, *more)
 
     monkeypatch.setattr(shortening.Shortening, "_notify", impatient)

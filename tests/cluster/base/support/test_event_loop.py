@@ -18,12 +18,12 @@ import pytest
 from timetier.cluster.base.support import event_loop
 from timetier.cluster.base.support.event_loop import QuickLoop, new_event_loop
 
-_PATIENCE_S = 120.0
+_MAX_WAIT_S = 120.0
 
 
 def run(body: Coroutine[Any, Any, Any], new_loop: Callable[[], asyncio.AbstractEventLoop] = QuickLoop) -> Any:
     with asyncio.Runner(loop_factory=new_loop) as runner:
-        return runner.run(asyncio.wait_for(body, _PATIENCE_S))
+        return runner.run(asyncio.wait_for(body, _MAX_WAIT_S))
 
 
 class Reader(asyncio.Protocol):
@@ -118,7 +118,7 @@ def test_callbacks_and_tasks_run_in_the_order_of_asyncios_loop(seed: int) -> Non
 
 
 def test_messages_and_their_callbacks_take_no_turn_of_asyncio(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(event_loop, "_TIDY_S", _PATIENCE_S)
+    monkeypatch.setattr(event_loop, "_TIDY_S", _MAX_WAIT_S)
 
     async def body() -> None:
         loop: Any = asyncio.get_running_loop()
@@ -163,7 +163,7 @@ def test_timers_threads_and_other_sockets_get_through_a_flood(flood: str) -> Non
 
 
 def test_a_timer_that_a_message_sets_ends_the_wait_for_further_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(event_loop, "_TIDY_S", _PATIENCE_S)
+    monkeypatch.setattr(event_loop, "_TIDY_S", _MAX_WAIT_S)
 
     async def body() -> None:
         loop = asyncio.get_running_loop()
@@ -171,7 +171,7 @@ def test_a_timer_that_a_message_sets_ends_the_wait_for_further_ones(monkeypatch:
         began = loop.time()
         async with reading(lambda _: loop.call_later(0.02, lambda: fired.set_result(loop.time()))) as reader:
             reader.peer.send(b"x")
-            assert began + 0.019 <= await fired < began + _PATIENCE_S / 2
+            assert began + 0.019 <= await fired < began + _MAX_WAIT_S / 2
 
     run(body())
 
@@ -199,14 +199,14 @@ def test_a_response_that_came_while_the_loop_was_busy_is_read_before_its_time_ou
 def test_cancelled_timers_do_not_pile_up_while_none_is_due() -> None:
     async def body() -> None:
         loop = asyncio.get_running_loop()
-        first = loop.call_later(10 * _PATIENCE_S, print)
+        first = loop.call_later(10 * _MAX_WAIT_S, print)
         first.cancel()
         is_kept = weakref.ref(first)
         del first
-        deadline = loop.time() + _PATIENCE_S / 4
+        deadline = loop.time() + _MAX_WAIT_S / 4
         while is_kept() is not None:
             assert loop.time() < deadline
-            loop.call_later(10 * _PATIENCE_S, print).cancel()
+            loop.call_later(10 * _MAX_WAIT_S, print).cancel()
             await asyncio.sleep(0)
 
     run(body())

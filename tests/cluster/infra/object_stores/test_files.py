@@ -182,7 +182,7 @@ def test_only_a_store_that_is_there_is_waited_for_and_not_for_ever(
         threading.Timer(0.5, setattr, (cloud, "refusal", None)).start()
         Target.of(uri).write("a", [b"a"])
         cloud.refusal = 503, error_xml("SlowDown")
-        monkeypatch.setattr(files, "PATIENCE_S", 0.2)
+        monkeypatch.setattr(files, "MAX_WAIT_S", 0.2)
         with pytest.raises(Unavailable, match="is throttling requests"):
             Target.of(uri).write("a", [b"b"])
     assert "trying again" in caplog.text

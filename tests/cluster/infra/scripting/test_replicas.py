@@ -15,8 +15,8 @@ from timetier.cluster.infra.scripting.effects import CallFailed, Sleep
 from timetier.cluster.infra.scripting.replicas import (
     OF_CLIENTS,
     NotServed,
-    Patience,
     Query,
+    Timeouts,
     ask_any,
     ask_majority,
     settle,
@@ -39,7 +39,7 @@ NODES = A, B, C = [f"storage-0-{number}" for number in range(3)]
 FINE = Tables([], -1, [], [1, 1, 1])
 KNOWS_NEW_A = Tables([], -1, [], [2, 1, 1])
 AWAY = CallFailed("", "away", sent=False)
-QUERY = Query(AskTables(0), Tables, Patience())
+QUERY = Query(AskTables(0), Tables, Timeouts())
 
 
 def new_view(**changes):
@@ -69,7 +69,7 @@ def test_any_replica_is_asked_one_by_one_and_next_time_the_silent_one_last():
 
 @pytest.mark.parametrize("ask", [ask_any, ask_majority])
 def test_rounds_are_bounded_and_the_error_names_the_group_and_its_reasons(ask):
-    query = Query(AskTables(0), Tables, Patience(attempts=3, pause_s=0.2))
+    query = Query(AskTables(0), Tables, Timeouts(attempts=3, pause_s=0.2))
     error, effects = play(ask(new_view(), NODES, query), dict.fromkeys(NODES, AWAY))
     assert [effect for effect in effects if isinstance(effect, float)] == [0.2, 0.4]
     assert "storage group 0 has no" in error.message and f"{A}, {B}, {C}: away" in error.message
@@ -138,7 +138,7 @@ def test_there_is_no_majority_of_answers_without_incarnations() -> None:
 
 def test_settling_returns_only_what_a_replica_has_found_out():
     answers = {A: Settled(bytes((OK,)), pack_i64([5])), B: Settled(bytes((OK, UNAVAILABLE)), pack_i64([5, 6]))}
-    script = ask_any(new_view(), NODES, settle({b"known": 5, b"open": 7}, 1.0, Patience()))
+    script = ask_any(new_view(), NODES, settle({b"known": 5, b"open": 7}, 1.0, Timeouts()))
     assert play(script, answers) == ({b"known": 5}, [[A], [B]])
 
 

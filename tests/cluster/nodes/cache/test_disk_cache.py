@@ -39,7 +39,7 @@ OWNERS = [f"owner-{number:03d}" for number in range(60)]
 @pytest.fixture(autouse=True)
 def any_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(segment_files, "_FREE_SHARE", 0.0)
-    monkeypatch.setattr(disk_cache, "PATIENCE_S", 60.0)
+    monkeypatch.setattr(disk_cache, "MAX_WAIT_S", 60.0)
 
 
 def value(owner: str, number: int) -> bytes:
@@ -321,7 +321,7 @@ def test_a_disk_that_hangs_makes_misses_and_no_purge_succeeds(tmp_path: Path, mo
     async def steps(world: World) -> None:
         await world.warm()
         files, is_over, cache = world.files, threading.Event(), world.tiers.cache
-        monkeypatch.setattr(disk_cache, "PATIENCE_S", 0.05)
+        monkeypatch.setattr(disk_cache, "MAX_WAIT_S", 0.05)
         files.read_if_cached = lambda *_: False
         for name in ("write", "remove"):
             setattr(files, name, lambda *given, work=getattr(files, name): is_over.wait() and work(*given))  # noqa: B008

@@ -153,7 +153,7 @@ def test_a_round_keeps_to_its_rate(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_a_round_makes_room_for_reads_and_still_gets_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scrubber_module, "_PATIENCE_S", 0.2)
+    monkeypatch.setattr(scrubber_module, "_MAX_WAIT_S", 0.2)
 
     async def body(group: HealingGroup) -> None:
         node = group.nodes[0]

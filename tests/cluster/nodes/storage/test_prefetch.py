@@ -115,7 +115,7 @@ class Node:
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(prefetcher, "PATIENCE_S", math.inf)
+    monkeypatch.setattr(prefetcher, "MAX_WAIT_S", math.inf)
 
 
 @asynccontextmanager
@@ -300,7 +300,7 @@ def test_a_long_answer_waits_for_the_disk_off_the_loop(tmp_path: Path, scan: Mes
 # ------------------------------------------------------------ limits and errors
 
 
-@pytest.mark.parametrize(("limit", "value"), [("PATIENCE_S", 0), ("MAX_MESSAGES", 1), ("MAX_BYTES", 1)])
+@pytest.mark.parametrize(("limit", "value"), [("MAX_WAIT_S", 0), ("MAX_MESSAGES", 1), ("MAX_BYTES", 1)])
 @pytest.mark.medium
 def test_beyond_a_limit_the_oldest_message_is_handled_without_its_blocks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str, value: int

@@ -9,7 +9,7 @@ import pytest
 from timetier.cluster.base.support.adaptive_timeout import AdaptiveTimeout
 from timetier.cluster.infra.transports.base import CallError
 from timetier.cluster.model.messages import Message, Ping, Pong
-from timetier.cluster.nodes.storage.stall_detector import MAX_GAP_S, PATIENCE_S, StallDetector
+from timetier.cluster.nodes.storage.stall_detector import MAX_GAP_S, MAX_WAIT_S, StallDetector
 
 PEERS = ("storage-0-1", "storage-0-2")
 
@@ -51,7 +51,7 @@ class Bench:
 
 def test_who_hears_nothing_of_its_peers_lets_its_writes_go_on_elsewhere() -> None:
     bench = Bench()
-    assert "no message from its peers" in bench.check(2 * PATIENCE_S)
+    assert "no message from its peers" in bench.check(2 * MAX_WAIT_S)
     assert set(bench.pings) == set(PEERS)
 
 
@@ -65,9 +65,9 @@ def test_peers_that_take_long_to_answer_a_ping_have_longer_from_then_on() -> Non
     bench = Bench()
     answers: list[Any] = []
     bench.begin = lambda node, message, timeout_s, then: answers.append(then)  # type: ignore[method-assign]
-    assert bench.check(2 * PATIENCE_S)
+    assert bench.check(2 * MAX_WAIT_S)
     answers[0](Pong())
-    assert bench.check(2 * PATIENCE_S) == ""
+    assert bench.check(2 * MAX_WAIT_S) == ""
 
 
 def test_a_silent_peer_that_is_runnable_is_waited_for() -> None:
@@ -75,17 +75,17 @@ def test_a_silent_peer_that_is_runnable_is_waited_for() -> None:
     bench.runnable = ("storage-0-2",)
     assert bench.check(10.0) == ""
     bench.runnable = ()
-    assert bench.check(2 * PATIENCE_S)
+    assert bench.check(2 * MAX_WAIT_S)
 
 
 def test_time_in_which_this_process_had_no_turn_is_nobodys_silence() -> None:
     bench = Bench()
-    assert bench.check(0.9 * PATIENCE_S / MAX_GAP_S, step_s=1.0) == ""
+    assert bench.check(0.9 * MAX_WAIT_S / MAX_GAP_S, step_s=1.0) == ""
 
 
 def test_a_disk_that_hangs_is_told_of() -> None:
     bench = Bench(*PEERS)
-    assert "disk" in bench.check(2 * PATIENCE_S, flushing_since=100.0)
+    assert "disk" in bench.check(2 * MAX_WAIT_S, flushing_since=100.0)
 
 
 @pytest.mark.parametrize("slow", [PEERS, PEERS[:1]])

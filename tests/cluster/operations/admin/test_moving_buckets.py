@@ -46,7 +46,7 @@ def test_verify_compares_every_timeline_and_finds_no_false_difference(tmp_path: 
             cluster.hears = False
             for to in (2, 1):
                 routing = cluster.view.routing
-                script = verify_replicas(routing, settings=VerifySettings(patience_s=1.0))
+                script = verify_replicas(routing, settings=VerifySettings(max_wait_s=1.0))
                 report = await drive(script, moving_before(cluster, AskDigests, 4, to))
                 assert (report.differences, report.not_compared) == ([], [])
                 assert report.ok

@@ -61,8 +61,8 @@ class Writer:
         await asyncio.gather(*(self.write(t, bytes((DELETE,)), [item_key(2)], [b""]) for t in TIMELINES[::3]))
 
 
-async def compare(cluster: StorageCluster, *, with_repair: bool = False, patience_s: float = 2.0) -> VerifyReport:
-    settings = VerifySettings(patience_s=patience_s)
+async def compare(cluster: StorageCluster, *, with_repair: bool = False, max_wait_s: float = 2.0) -> VerifyReport:
+    settings = VerifySettings(max_wait_s=max_wait_s)
     return await drive(
         verify_replicas(Routing(cluster.topology), settings=settings, with_repair=with_repair), cluster.client
     )
@@ -244,7 +244,7 @@ def test_a_replica_that_is_down_is_said_and_is_no_success(tmp_path: Path) -> Non
             await Writer(cluster).fill()
             await cluster.stop(1)
             for with_repair in (False, True):
-                report = await compare(cluster, with_repair=with_repair, patience_s=0.3)
+                report = await compare(cluster, with_repair=with_repair, max_wait_s=0.3)
                 assert not report.ok
                 assert [(n.replica, n.node) for n in report.not_compared] == [(1, "storage-0-1")]
                 assert report.equal == report.timelines == len(TIMELINES)
@@ -294,7 +294,7 @@ def test_a_wiped_replica_is_not_compared_while_it_learns_and_equal_when_it_votes
             shutil.rmtree(tmp_path / "storage-0-2")
             await cluster.stop(1)  # without it the other can't learn all that there is to know
             await cluster.start(2, may_format=False, may_learn=True)
-            report = await compare(cluster, with_repair=True, patience_s=0.3)
+            report = await compare(cluster, with_repair=True, max_wait_s=0.3)
             assert not report.ok
             assert {n.replica for n in report.not_compared} == {1, 2}
             await cluster.start(1)
