@@ -700,7 +700,7 @@ def datasets(seed: int) -> Plan:
 def rivals(seed: int) -> Plan:
     """All replicas propose to one timeline at once, over slow links that are often cut. Readers meet open entries."""
     random = stream(seed, "rivals")
-    shape = replace(_plain(seed, random), clients=8, attempt_timeout_s=0.03, flight_entries=1)
+    shape = replace(_plain(seed, random), clients=8, attempt_timeout_s=0.03, accept_batch_entries=1)
     faults = _split_views(random, shape, [0.0, 0.005, 0.03], [f"client-{number}" for number in range(shape.clients)])
     for turn in range(6):
         node, *peers = random.sample(shape.storage_nodes(), 3)

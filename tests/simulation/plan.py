@@ -75,7 +75,7 @@ class Shape:
     doubled: float
     straggling: float
     groups: int = 1
-    flight_entries: int = 2  # minimum number of entries of one step that are sent together
+    accept_batch_entries: int = 2  # minimum number of entries of one step that are sent together
     retention_us: int = 0  # 0: nothing expires
     grows: bool = False  # buckets move between one and two groups
     cold_grows: bool = False  # blocks move between one and two cold groups
@@ -264,7 +264,7 @@ def _shape(random: Random, operations: int) -> Shape:
         doubled=random.choice([0.0, 0.0, 0.01]),
         straggling=random.choice([0.0, 0.0, 0.02]),
         groups=random.choice([1, 1, 1, 1, 1, 2]),
-        flight_entries=random.choice([1, 1, 2]),
+        accept_batch_entries=random.choice([1, 1, 2]),
         retention_us=random.choice([0, 0, 1_500_000, 5_000_000]),
     )
 

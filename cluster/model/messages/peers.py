@@ -68,7 +68,7 @@ class Accepted(_Peer):
 
 
 class Accepts(_PeerStep):
-    """`Accept` messages of round 0 for many timelines (see `paxos/flights.py`), each with the effect of a single one.
+    """`Accept` messages of round 0 for many timelines (see `paxos/accept_batches.py`), each with the effect of a single one.
 
     All have the ballot (0, `boot_id`) and values of that origin; `before` is also the same for all. Parallel to
     `timelines`: `entries` and `written` (int64), `id_counts` and `counts` (uint32), the number of `request_ids` (16
@@ -76,7 +76,7 @@ class Accepts(_PeerStep):
     `jump_to`: the version that all of them jump to, 0 for none.
     """
 
-    number: int  # number of the flight, never used twice by one boot
+    number: int  # number of the accept batch, never used twice by one boot
     boot_id: BootId
     before: Ballot
     timelines: list[bytes]

@@ -66,9 +66,9 @@ from ...model.messages import (
 )
 from ...model.messages.peers import PATIENT_NOTICES
 from ...model.placement.bucket_set import BucketSet
+from .paxos.accept_batches import AcceptReceiver
 from .paxos.acceptor import Acceptor
 from .paxos.catch_up import CatchUp
-from .paxos.flights import AcceptReceiver
 from .paxos.intake import MAX_TIMEOUT_MS, Intake
 from .paxos.learning import Learning
 from .paxos.member import HELLO_S, JOINING, LEARNING, VOTING, Member
@@ -107,7 +107,7 @@ from .writes.item_counts import CountedPart, PartRead
 from .writes.shortening import PendingCount
 
 _FOR_LEARNERS = (Entries, State)
-_OF_FLIGHTS = (Accepts, AcceptedAll, ChosenAll, Unheard)
+_OF_ACCEPT_BATCHES = (Accepts, AcceptedAll, ChosenAll, Unheard)
 _FEW_MESSAGES = 4  # their timelines are usually in memory, and not worth loading together
 
 
@@ -369,8 +369,8 @@ class Replica(Member):
             try:
                 if not is_sound(message):
                     raise InvalidRequest("its columns differ in length")
-                if isinstance(message, _OF_FLIGHTS):
-                    self._peer_flight(now, sender, peer_batch.boot_id, message)
+                if isinstance(message, _OF_ACCEPT_BATCHES):
+                    self._peer_accept_batch(now, sender, peer_batch.boot_id, message)
                 elif int.from_bytes(message.timeline[:4], "big") in self.core.owned:
                     self._peer_message(now, sender, peer_batch.boot_id, message)
             except InvalidRequest:
@@ -378,7 +378,7 @@ class Replica(Member):
                     raise
                 self.core.counters.add("malformed_peer_messages")
             except Exception as error:
-                if isinstance(message, _OF_FLIGHTS):
+                if isinstance(message, _OF_ACCEPT_BATCHES):
                     raise  # in work on columns, which can't be attributed to one timeline
                 self.core.isolation.isolate(message.timeline, error)
 
@@ -395,7 +395,7 @@ class Replica(Member):
             except Exception as error:
                 self.core.isolation.isolate(timeline.key, error)
 
-    def _peer_flight(
+    def _peer_accept_batch(
         self, now: float, sender: int, boot_id: BootId, message: Accepts | AcceptedAll | ChosenAll | Unheard
     ) -> None:
         match message:

@@ -102,7 +102,7 @@ class RunChecks:
         self._early_pages: list[tuple[str, bytes, CachedPage]] = []
         self._evicted: dict[str, set[bytes]] = {}
         self._boot_ids: dict[str, set[BootId]] = {}
-        self._flights: dict[tuple[BootId, int], Accepts] = {}
+        self._accept_batches: dict[tuple[BootId, int], Accepts] = {}
         self._decoded: dict[tuple[str, int, int], DecodedBlock] = {}
 
     # ------------------------------------------------------------ chosen entries
@@ -190,13 +190,13 @@ class RunChecks:
                     )
 
     def _one_by_one(self, messages: list[PeerMessage]) -> Iterator[PeerMessage]:
-        """Yield messages, with the votes of a flight split by entry."""
+        """Yield messages, with the votes of an accept batch split by entry."""
         for message in messages:
             if isinstance(message, Accepts):
-                self._flights[message.boot_id, message.number] = message
+                self._accept_batches[message.boot_id, message.number] = message
             elif isinstance(message, AcceptedAll):
                 others = unpack_u32(message.others)
-                for index, accept in enumerate(singles(self._flights[message.boot_id, message.number])):
+                for index, accept in enumerate(singles(self._accept_batches[message.boot_id, message.number])):
                     if index not in others:
                         yield Accepted(accept.timeline, accept.entry, accept.ballot)
             else:

@@ -70,7 +70,7 @@ def _names(message: Message) -> Iterable[Hashable]:
     if isinstance(message, Write):
         return [("request", key, one.hex()) for key, one in zip(message.timelines, message.request_ids, strict=True)]
     if isinstance(message, PeerBatch):
-        flights = [("flight", one.boot_id, one.number) for one in message.messages if isinstance(one, Accepts)]
+        accept_batches = [("flight", one.boot_id, one.number) for one in message.messages if isinstance(one, Accepts)]
         singles = [("entry", one.timeline, one.entry, one.ballot) for one in message.messages if type(one) is Accept]
-        return [*flights, *singles]
+        return [*accept_batches, *singles]
     return []

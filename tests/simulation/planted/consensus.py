@@ -239,7 +239,7 @@ BUGS = [
         [Edit("Acceptor._write_entry", "if old not in kept:", "if False:")],
         plans="rivals",
     ),
-    # ---- flights
+    # ---- accept batches
     Bug(
         "flight answered before fsync",
         "acceptances of a flight are answered when all of them are on disk",

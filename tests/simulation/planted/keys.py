@@ -34,7 +34,7 @@ BUGS = [
         "applying an entry writes its receipt",
         [Edit("Acceptor._apply", "core.receipts.write(timelines)", "pass")],
         plans="keys",
-        schedule="test_receipts_are_written_for_whole_flights_and_for_shared_entries",
+        schedule="test_receipts_are_written_for_whole_accept_batches_and_for_shared_entries",
     ),
     Bug(
         "receipt lost in a crash",

@@ -28,10 +28,10 @@ HURRY_S = 1.0  # longer than the pauses between the requests of a consumer or a 
 
 
 class _Unsent(msgspec.Struct):
-    """Notices that one peer has not been sent yet: the last entry of each timeline, and numbers of flights."""
+    """Notices that one peer has not been sent yet: the last entry of each timeline, and numbers of accept batches."""
 
     entries: dict[bytes, tuple[int, Ballot]] = {}
-    flights: list[int] = []
+    accept_batches: list[int] = []
 
 
 _NOTHING = _Unsent()
@@ -67,10 +67,10 @@ class ChosenNotices:
             return False
         return priority(key, core.replicas)[0] == core.replica
 
-    def note_flight(self, number: int, now: float) -> None:
-        """Queue the notice that all entries of a flight were chosen."""
+    def note_accept_batch(self, number: int, now: float) -> None:
+        """Queue the notice that all entries of an accept batch were chosen."""
         for unsent in self._unsent.values():
-            unsent.flights.append(number)
+            unsent.accept_batches.append(number)
             self.due = min(self.due, now + self.core.settings.chosen_delay_s)
 
     def note_peer(self, peer: int, is_patient: bool, now: float) -> None:
@@ -104,10 +104,10 @@ class ChosenNotices:
         notices: list[PeerMessage] = []
         for key, (entry, ballot) in unsent.entries.items():
             notices.append(Chosen(key, entry, ballot))
-        for number in unsent.flights:
+        for number in unsent.accept_batches:
             notices.append(ChosenAll(number, self.core.boot_id))
         unsent.entries.clear()
-        unsent.flights.clear()
+        unsent.accept_batches.clear()
         if all(map(_NOTHING.__eq__, self._unsent.values())):
             self.due = math.inf
         return notices

@@ -22,7 +22,7 @@ from ....model.messages import (
     round_of,
 )
 from ..state.replica_state import MAX_ENTRY
-from .flights import is_sound as flights_fit
+from .accept_batches import is_sound as accept_batches_fit
 
 _PLAIN = frozenset({Accepted, Chosen, ChosenAll})  # most messages: small, and without columns
 
@@ -46,7 +46,7 @@ def is_sound(message: PeerMessage) -> bool:
         case State(version=version, row_keys=row_keys, rows=rows):
             return 0 <= version < MAX_ENTRY and len(row_keys) == len(rows) and all(len(key) >= 18 for key in row_keys)
         case Accepts():
-            return flights_fit(message)
+            return accept_batches_fit(message)
         case AcceptedAll(others=others):
             return len(others) % 4 == 0
         case _:

@@ -44,9 +44,9 @@ from ..state.jumps import place_in_log
 from ..state.link_index import LinkIndex
 from ..state.timeline import (
     ACCEPT,
+    ACCEPT_BATCH,
     BACKOFF,
     CATCH_UP,
-    FLIGHT,
     NO_VOTES,
     OFFER,
     PREPARE,
@@ -58,9 +58,9 @@ from ..state.timeline import (
     WaitingMessage,
 )
 from ..writes.answers import NOBODY, Answers
+from .accept_batches import AcceptBatch, AcceptSender, OwnVote
 from .acceptor import Acceptor
 from .entry_values import EntryValues
-from .flights import AcceptSender, Flight, OwnVote
 from .notices import ChosenNotices
 from .round_zero import batch_to_flush_first, may_propose, must_offer
 
@@ -289,11 +289,11 @@ class Proposer:
         assert proposal is not None
         assert sender != self.core.replica or not proposal.is_open_offer, "An offer is no vote"
         proposal.votes = {**proposal.votes, sender: boot_id}
-        if proposal.flight is not None:
-            proposal.flight.mixed = True
+        if proposal.accept_batch is not None:
+            proposal.accept_batch.mixed = True
         if not self._is_majority(self._votes_of(proposal)):
             if proposal.is_open_offer:
-                sent_at = proposal.sent_at if proposal.flight is None else proposal.flight.sent_at
+                sent_at = proposal.sent_at if proposal.accept_batch is None else proposal.accept_batch.sent_at
                 self._await_second_peer([(timeline, proposal)], sent_at, now)
             return
         if proposal.sent_at:
@@ -323,7 +323,7 @@ class Proposer:
 
     @staticmethod
     def _votes_of(proposal: Proposal) -> Mapping[int, BootId]:
-        return proposal.votes if proposal.flight is None else {**proposal.flight.votes, **proposal.votes}
+        return proposal.votes if proposal.accept_batch is None else {**proposal.accept_batch.votes, **proposal.votes}
 
     def _choose(self, timeline: Timeline, proposal: Proposal) -> None:
         voters = self._current(self._votes_of(proposal))
@@ -336,56 +336,60 @@ class Proposer:
             self.acceptor.install(timeline, proposal.ballot, proposal.value)
 
     def on_accepted_all(self, sender: int, boot_id: BootId, message: AcceptedAll, now: float) -> None:
-        """Count a vote for all entries of a flight but those in `others`, which are answered separately."""
-        flight = self.accept_sender.find(message.number) if message.boot_id == self.core.boot_id else None
-        if flight is None:
+        """Count a vote for all entries of an accept batch but those in `others`, which are answered separately."""
+        accept_batch = self.accept_sender.find(message.number) if message.boot_id == self.core.boot_id else None
+        if accept_batch is None:
             return  # already decided, or so old that its entries are resent one by one
         others = set(unpack_u32(message.others))
         if not others:
-            self._count(flight, sender, boot_id, now)
+            self._count(accept_batch, sender, boot_id, now)
             return
-        for index, (timeline, proposal) in enumerate(flight.members()):
+        for index, (timeline, proposal) in enumerate(accept_batch.members()):
             if index not in others and timeline.proposal is proposal:
                 vote = Accepted(timeline.key, proposal.entry, (0, self.core.boot_id))
                 self._count_one(timeline, sender, boot_id, vote, now)
 
     def _count_one(self, timeline: Timeline, sender: int, boot_id: BootId, vote: Accepted, now: float) -> None:
-        """Count a vote for one entry of a flight, and keep its error from affecting the others."""
+        """Count a vote for one entry of an accept batch, and keep its error from affecting the others."""
         try:
             self.on_accepted(timeline, sender, boot_id, vote, now)
         except Exception as error:
             self.core.isolation.isolate(timeline.key, error)
 
-    def _count(self, flight: Flight, sender: int, boot_id: BootId, now: float) -> None:
-        """Count a vote for all entries of a flight; with a majority of them all are chosen."""
-        flight.votes[sender] = boot_id
-        chosen = self._is_majority(flight.votes)
-        if flight.is_offer and not chosen:
-            self._await_second_peer(list(flight.waiting()), flight.sent_at, now)
+    def _count(self, accept_batch: AcceptBatch, sender: int, boot_id: BootId, now: float) -> None:
+        """Count a vote for all entries of an accept batch; with a majority of them all are chosen."""
+        accept_batch.votes[sender] = boot_id
+        chosen = self._is_majority(accept_batch.votes)
+        if accept_batch.is_offer and not chosen:
+            self._await_second_peer(list(accept_batch.waiting()), accept_batch.sent_at, now)
         if chosen:
-            self.core.adaptive_timeout.note(now, now - flight.sent_at)
-            self.accept_sender.decide(flight)
-            self.notices.note_flight(flight.number, now)
-        elif not flight.mixed:
+            self.core.adaptive_timeout.note(now, now - accept_batch.sent_at)
+            self.accept_sender.decide(accept_batch)
+            self.notices.note_accept_batch(accept_batch.number, now)
+        elif not accept_batch.mixed:
             return
         if chosen:
-            timelines, entries = flight.timelines, flight.entries
-            if flight.open < len(entries):
-                live = list(flight.waiting())
+            timelines, entries = accept_batch.timelines, accept_batch.entries
+            if accept_batch.open < len(entries):
+                live = list(accept_batch.waiting())
                 timelines = [timeline for timeline, _ in live]
                 entries = [proposal.entry for _, proposal in live]
-            for timeline in timelines if flight.is_offer else ():
+            for timeline in timelines if accept_batch.is_offer else ():
                 timeline.confirm_offer(self.core.first_ballot)
             for index in self.acceptor.choose_all(timelines, entries, self.core.first_ballot):
                 timeline = timelines[index]
                 open_proposal = timeline.proposal
-                if open_proposal is not None and open_proposal.flight is flight and open_proposal.phase == ACCEPT:
+                if (
+                    open_proposal is not None
+                    and open_proposal.accept_batch is accept_batch
+                    and open_proposal.phase == ACCEPT
+                ):
                     try:
                         self._choose(timeline, open_proposal)
                     except Exception as error:
                         self.core.isolation.isolate(timeline.key, error)
             return
-        for timeline, proposal in list(flight.waiting()):
+        for timeline, proposal in list(accept_batch.waiting()):
             if proposal.votes:  # the proposal's own votes may make a majority with these
                 vote = Accepted(timeline.key, proposal.entry, proposal.ballot)
                 self._count_one(timeline, sender, boot_id, vote, now)
@@ -453,10 +457,10 @@ class Proposer:
         for _, key, entry, ballot, phase in ready:
             if phase == OFFER:
                 continue
-            if phase == FLIGHT:
-                flight = self.accept_sender.find(entry)
-                if flight is not None:
-                    self._count(flight, self.core.replica, boot_id, now)
+            if phase == ACCEPT_BATCH:
+                accept_batch = self.accept_sender.find(entry)
+                if accept_batch is not None:
+                    self._count(accept_batch, self.core.replica, boot_id, now)
                 continue
             try:
                 timeline = self.core.timelines.of(key)
@@ -567,8 +571,8 @@ class Proposer:
 
     def _resend(self, timeline: Timeline, proposal: Proposal, now: float) -> None:
         """Resend the open Prepare or Accept, at the same ballot, to the peers that have not answered it."""
-        if proposal.flight is not None and not proposal.flight.mixed:
-            self._resend_flight(proposal.flight, now)
+        if proposal.accept_batch is not None and not proposal.accept_batch.mixed:
+            self._resend_accept_batch(proposal.accept_batch, now)
             return
         proposal.resends += 1
         self.core.counters.add("resends")
@@ -584,14 +588,14 @@ class Proposer:
                 self.core.outbox.send(peer, again, after)
         self._set_due(timeline, proposal, now)
 
-    def _resend_flight(self, flight: Flight, now: float) -> None:
-        """Resend a whole flight, none of whose entries has votes of its own."""
+    def _resend_accept_batch(self, accept_batch: AcceptBatch, now: float) -> None:
+        """Resend a whole accept batch, none of whose entries has votes of its own."""
         self.core.counters.add("resends")
-        answered = self._current(flight.votes)
+        answered = self._current(accept_batch.votes)
         for peer in self.core.peers:
             if peer not in answered:
-                self.accept_sender.send_again(flight, peer)
-        waiting = [(t, proposal) for t, proposal in flight.members() if t.proposal is proposal]
+                self.accept_sender.send_again(accept_batch, peer)
+        waiting = [(t, proposal) for t, proposal in accept_batch.members() if t.proposal is proposal]
         for _, proposal in waiting:
             proposal.resends += 1
             proposal.due = now + self._pause_s(proposal, now)

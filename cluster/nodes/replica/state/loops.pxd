@@ -22,11 +22,11 @@ cpdef claim_all(list timelines, list rights, requests, ballot, long long window)
 cpdef propose_all(list timelines, list indices, requests, job, deadline, attempt, written, on_broken_rule)
 
 @cython.locals(ids=list, keys=list, contents=list)
-cpdef flight_columns(list values)
+cpdef accept_batch_columns(list values)
 
 @cython.locals(index=Py_ssize_t, low=Py_ssize_t, high=Py_ssize_t, id_at=Py_ssize_t, _=Py_ssize_t, ids=bytes, kinds=bytes)
 @cython.locals(written=list, id_counts=list, counts=list, keys=list, contents=list)
-cpdef list flight_values(message, list entries)
+cpdef list accept_batch_values(message, list entries)
 
 @cython.locals(timeline=Timeline, index=Py_ssize_t)
 cpdef admit_all(list timelines, list rights, list entries, list values, ballot)

@@ -177,7 +177,7 @@ def propose_all(
     return values, total
 
 
-def flight_columns(values: list[Value]) -> tuple[bytes, bytes, bytes, bytes, bytes, list[bytes], list[bytes]]:
+def accept_batch_columns(values: list[Value]) -> tuple[bytes, bytes, bytes, bytes, bytes, list[bytes], list[bytes]]:
     """Return values as the columns of an `Accepts`, from `written` on."""
     written, id_counts, ids, counts, kinds, keys, contents = [], [], [], [], [], [], []
     for value in values:
@@ -191,7 +191,7 @@ def flight_columns(values: list[Value]) -> tuple[bytes, bytes, bytes, bytes, byt
     return pack_i64(written), pack_u32(id_counts), b"".join(ids), pack_u32(counts), b"".join(kinds), keys, contents
 
 
-def flight_values(message: Accepts, entries: list[int]) -> list[Value]:
+def accept_batch_values(message: Accepts, entries: list[int]) -> list[Value]:
     """Return the values in the columns of an `Accepts`."""
     written, id_counts, counts = unpack_i64(message.written), unpack_u32(message.id_counts), unpack_u32(message.counts)
     origin, ids, kinds, keys, contents = (

@@ -35,7 +35,7 @@ class ReplicaSettings:
     * `meta_delay_s`: how far timelines are chosen is written after this time, one row for all entries meanwhile.
     * `many_unsaved`, `most_unsaved`: between these numbers of timelines, meta rows wait up to four times as long. Fewer
       cost little, and more would take a long step.
-    * `flight_entries`: minimum number of entries of one step that are sent as one message.
+    * `accept_batch_entries`: minimum number of entries of one step that are sent as one message.
     * `link_cache_bytes`: memory for parsed cold links (`link_index.py`).
     * `slice_rows`, `slice_bytes`: how much one slice of background work, or of a long answer, scans.
     * `count_items`: items that one read counts, for a request that keeps only the newest.
@@ -69,7 +69,7 @@ class ReplicaSettings:
     entry_bytes: int = 8 << 20
     transfer_bytes: int = 1 << 20
     message_bytes: int = 8 << 20
-    flight_entries: int = 2
+    accept_batch_entries: int = 2
     journal_bytes: int = defaults.STORAGE_JOURNAL_MB << 20
     journal_keep_s: float = defaults.STORAGE_JOURNAL_KEEP_FOR_S
     link_cache_bytes: int = defaults.STORAGE_LINK_CACHE_MB << 20

@@ -22,9 +22,9 @@ from ....model.timelines.id_kinds import KEYED, STAMPED, stamp_of, without_holds
 from .rows import OFFERED, Record, TimelineMeta
 
 NOT_NOTED = -2  # of a timeline that was just loaded into memory
-NO_VOTES: Mapping[int, Any] = MappingProxyType({})  # shared: most proposals get all their votes through a flight
+NO_VOTES: Mapping[int, Any] = MappingProxyType({})  # shared: most proposals get all their votes through an accept batch
 PREPARE, ACCEPT, BACKOFF, CATCH_UP = "prepare", "accept", "backoff", "catch-up"
-FLIGHT = "flight"  # phase of a vote of this replica for all entries of a flight
+ACCEPT_BATCH = "flight"  # phase of a vote of this replica for all entries of an accept batch
 OFFER = "offer"  # in the place of such a phase: the disk is flushed as for a vote, but there is none
 
 
@@ -128,8 +128,8 @@ class PromiseOfPeer(NamedTuple):
 class Proposal(msgspec.Struct, eq=False):
     """This replica's attempt to have `entry` decided. Votes are by replica, with the boot that gave them.
 
-    `flight`: the flight in which it was sent, whose votes count for it too. `sent_at`: when it was sent on its own, 0
-    for never. `is_offer`: this replica has stored the value, but not voted for it (`paxos/round_zero.py`).
+    `accept_batch`: the accept batch in which it was sent, whose votes count for it too. `sent_at`: when it was sent on
+    its own, 0 for never. `is_offer`: this replica has stored the value, but not voted for it (`paxos/round_zero.py`).
     """
 
     entry: int
@@ -140,7 +140,7 @@ class Proposal(msgspec.Struct, eq=False):
     votes: Mapping[int, BootId] = NO_VOTES
     promises: Mapping[int, PromiseOfPeer] = NO_VOTES
     resends: int = 0
-    flight: Any = None  # Flight | None
+    accept_batch: Any = None  # Accept batch | None
     sent_at: float = 0.0
     is_offer: bool = False
 

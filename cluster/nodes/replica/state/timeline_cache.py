@@ -351,7 +351,10 @@ class TimelineCache:
         return was_relearned
 
     def _drop(self, failed: bytes, added: bytes) -> None:
-        """Drop without meta rows what goes into quarantine with `added`. Flights may keep it, but can't use it."""
+        """Drop without meta rows what goes into quarantine with `added`.
+
+        Accept batches may keep it, but can't use it.
+        """
         if is_system(added):
             keys = [key for key in itertools.chain(dict.keys(self.served), self._guests) if key[:4] == added[:4]]
         else:

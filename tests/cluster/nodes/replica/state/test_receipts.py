@@ -80,7 +80,7 @@ def restart(group: ScriptedGroup, number: int) -> None:
     group.run_until(lambda: group.votes(number))
 
 
-def test_receipts_are_written_for_whole_flights_and_for_shared_entries() -> None:
+def test_receipts_are_written_for_whole_accept_batches_and_for_shared_entries() -> None:
     group = ScriptedGroup(1, SETTINGS)
     timelines = [key for key in map(key_of, "abcdefghijklmnop") if priority(key, 3)[0] == FIRST]
     message = merged(*[appending(keyed(key), b"x", timeline=one) for key in range(3) for one in timelines])
@@ -91,7 +91,7 @@ def test_receipts_are_written_for_whole_flights_and_for_shared_entries() -> None
     assert [call(group, replica, message) for replica in range(3)] == [answer] * 3
 
 
-def test_a_deletion_in_a_flight_gets_the_receipt_of_a_deletion() -> None:
+def test_a_deletion_in_an_accept_batch_gets_the_receipt_of_a_deletion() -> None:
     group = ScriptedGroup(1, SETTINGS)
     timelines = [key for key in map(key_of, "abcdefghijklmnop") if priority(key, 3)[0] == FIRST]
     deletions = [write_message(one, keyed(1), [(1, b"", b"")], kinds=bytes((DELETE,))) for one in timelines]
@@ -162,7 +162,7 @@ def test_attempts_on_other_terms_do_not_share_an_answer() -> None:
     assert call(group, FIRST, finding_nothing(2)).outcomes[0] == UNAVAILABLE
 
 
-def test_a_pop_beside_a_flight_brings_its_item_to_the_peers() -> None:
+def test_a_pop_beside_an_accept_batch_brings_its_item_to_the_peers() -> None:
     group = ScriptedGroup(1, SETTINGS)
     other = next(key for key in map(key_of, "abcdefghijklmnop") if priority(key, 3)[0] == FIRST)
     call(group, FIRST, merged(appending(rid(1), b"x"), appending(rid(1), b"x", timeline=other)))

@@ -28,7 +28,7 @@ from timetier.cluster.model.messages import (
     pack_u32,
     unpack_i64,
 )
-from timetier.cluster.nodes.replica.paxos import flights
+from timetier.cluster.nodes.replica.paxos import accept_batches
 
 COUNT = 20
 
@@ -104,7 +104,7 @@ def test_a_batch_to_new_timelines_is_one_write_and_one_fsync_too() -> None:
     assert all(chosen(group, replica, timelines) == {1} for replica in range(3))
 
 
-def test_what_a_flight_says_is_what_single_messages_would_say() -> None:
+def test_what_an_accept_batch_says_is_what_single_messages_would_say() -> None:
     group = ScriptedGroup(2)
     timelines = owned_by(0, 3)
     written(group, 0, timelines, 1)
@@ -140,7 +140,7 @@ def test_a_timeline_that_a_peer_has_promised_away_does_not_hold_up_the_others() 
     assert all(chosen(group, replica, timelines) == {2} for replica in range(3))
 
 
-def test_votes_for_a_flight_and_for_an_entry_of_it_count_together() -> None:
+def test_votes_for_an_accept_batch_and_for_an_entry_of_it_count_together() -> None:
     """The one peer that is up has accepted an entry before, by itself, and now the others."""
     group = ScriptedGroup(4)
     timelines = owned_by(0)
@@ -181,7 +181,7 @@ def test_what_gets_lost_is_made_up_for(lost: type) -> None:
     assert not heard.of(Prepare)
 
 
-def test_a_flight_is_repeated_word_for_word() -> None:
+def test_an_accept_batch_is_repeated_word_for_word() -> None:
     """A proposal may have gone on, by a higher round, with the value of somebody else. At round 0 it had its own."""
     group = ScriptedGroup(11)
     timelines = owned_by(0, 2)
@@ -206,7 +206,7 @@ def test_a_flight_is_repeated_word_for_word() -> None:
     assert heard.of(Accepts)[0] == first
 
 
-def test_a_flight_that_is_repeated_when_it_is_chosen_costs_one_answer() -> None:
+def test_an_accept_batch_that_is_repeated_when_it_is_chosen_costs_one_answer() -> None:
     """A busy group repeats itself; were each entry then sent back in full, that alone would keep it busy."""
     group = ScriptedGroup(14)
     timelines = owned_by(0)
@@ -225,7 +225,7 @@ def test_a_flight_that_is_repeated_when_it_is_chosen_costs_one_answer() -> None:
     assert chosen(group, 1, timelines) == {2}
 
 
-def test_who_did_not_hear_of_a_flight_is_told_of_each_entry() -> None:
+def test_who_did_not_hear_of_an_accept_batch_is_told_of_each_entry() -> None:
     group = ScriptedGroup(6)
     timelines = owned_by(0)
     written(group, 0, timelines, 1)
@@ -240,7 +240,7 @@ def test_who_did_not_hear_of_a_flight_is_told_of_each_entry() -> None:
     assert chosen(group, 2, timelines) == {2}
 
 
-def test_an_acceptance_is_answered_when_it_is_on_disk_also_in_a_flight() -> None:
+def test_an_acceptance_is_answered_when_it_is_on_disk_also_in_an_accept_batch() -> None:
     group = ScriptedGroup(7)
     timelines = owned_by(0)
     written(group, 0, timelines, 1)
@@ -259,7 +259,7 @@ def test_an_acceptance_is_answered_when_it_is_on_disk_also_in_a_flight() -> None
     assert [source for source, _, message in heard if source == 1 and isinstance(message, AcceptedAll)] == [1]
 
 
-def test_first_entries_are_on_the_own_disk_before_they_are_sent_also_in_a_flight() -> None:
+def test_first_entries_are_on_the_own_disk_before_they_are_sent_also_in_an_accept_batch() -> None:
     group = ScriptedGroup(8)
     timelines = owned_by(0)
     heard = Heard(group)
@@ -275,7 +275,7 @@ def test_first_entries_are_on_the_own_disk_before_they_are_sent_also_in_a_flight
     assert len(heard.of(Accepts)) == 1
 
 
-def test_a_flight_whose_columns_do_not_fit_is_refused_as_a_whole() -> None:
+def test_an_accept_batch_whose_columns_do_not_fit_is_refused_as_a_whole() -> None:
     group = ScriptedGroup(9)
     timelines = owned_by(0)
     written(group, 0, timelines, 1)
@@ -286,7 +286,7 @@ def test_a_flight_whose_columns_do_not_fit_is_refused_as_a_whole() -> None:
         9, boot_id, (0, boot_id), timelines[:1], pack_i64([2]), pack_i64([1]), pack_u32([1]), rid(9), pack_u32([1]),
         bytes((PUT,)), [one], [b"x"],
     )  # fmt: skip
-    assert flights.is_sound(whole)
+    assert accept_batches.is_sound(whole)
     for name, column in [
         ("entries", b""),
         ("written", pack_i64([1, 2])),
@@ -306,7 +306,7 @@ def test_a_flight_whose_columns_do_not_fit_is_refused_as_a_whole() -> None:
     assert group.replica(1).core.timelines.of(timelines[0]).accepted == (0, boot_id)
 
 
-def test_a_flight_for_which_nobody_waits_any_more_is_forgotten() -> None:
+def test_an_accept_batch_for_which_nobody_waits_any_more_is_forgotten() -> None:
     group = ScriptedGroup(12)
     timelines = owned_by(0)
     written(group, 0, timelines, 1)
@@ -315,14 +315,14 @@ def test_a_flight_for_which_nobody_waits_any_more_is_forgotten() -> None:
     token = group.send(0, write_to(timelines, 2))
     accept_sender = group.replica(0).proposer.accept_sender
     group.run(0.1)
-    assert len(accept_sender._flights) == 1
+    assert len(accept_sender._accept_batches) == 1
     group.run_until(lambda: token in group.answers)
     group.run(1)
-    assert not accept_sender._flights
+    assert not accept_sender._accept_batches
 
 
-def test_flights_that_are_remembered_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(flights, "MAX_ENTRIES_KEPT", 3 * COUNT)
+def test_accept_batches_that_are_remembered_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(accept_batches, "MAX_ENTRIES_KEPT", 3 * COUNT)
     group = ScriptedGroup(10)
     timelines = owned_by(0)
     for number in range(1, 8):
@@ -331,4 +331,4 @@ def test_flights_that_are_remembered_are_bounded(monkeypatch: pytest.MonkeyPatch
     accept_sender, accept_receiver = group.replica(0).proposer.accept_sender, group.replica(1).accept_receiver
     assert len(accept_sender._decided) <= 3 and accept_sender._entries_kept <= 3 * COUNT
     assert len(accept_receiver._received) <= 3 and accept_receiver._entries_kept <= 3 * COUNT
-    assert not accept_sender._flights
+    assert not accept_sender._accept_batches

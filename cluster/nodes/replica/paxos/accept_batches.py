@@ -1,4 +1,4 @@
-"""Flights: the round-0 Accepts of one step as one message, for all their timelines (*pure*).
+"""Accept batches: the round-0 Accepts of one step as one message, for all their timelines (*pure*).
 
 In a healthy group nearly every entry is decided in round 0 by the boot that proposed the entry before. The entries that
 such a boot proposes in one step share everything but their values: ballot, timers, and the fsync of each replica. So
@@ -12,8 +12,8 @@ they are sent together, and answered together:
 This changes only how many messages are sent, not what they mean: each timeline's entry is decided by itself. A peer
 takes the fast path for a timeline only if nothing conflicts with it. Any other timeline is handled like a single
 `Accept`; if that is refused, it is answered separately, and listed in `others`. Whatever gets lost is resent as single
-messages. A peer that did not receive a flight, and is notified that it was chosen, responds with `Unheard` and is
-notified of each entry.
+messages. A peer that did not receive an accept batch, and is notified that it was chosen, responds with `Unheard` and
+is notified of each entry.
 """
 
 from __future__ import annotations
@@ -48,12 +48,12 @@ from ....model.timelines.id_kinds import ID_BYTES
 from ..state import loops
 from ..state.core import Core
 from ..state.replica_state import MAX_ENTRY
-from ..state.timeline import ACCEPT, FLIGHT, OFFER, Proposal, Timeline
+from ..state.timeline import ACCEPT, ACCEPT_BATCH, OFFER, Proposal, Timeline
 from .acceptor import Acceptor
 from .round_zero import batch_to_flush_first, may_propose
 
-MAX_FLIGHTS = 1_024
-MAX_ENTRIES_KEPT = 50_000  # of flights that are decided, or that were received from peers: 5 MB
+MAX_ACCEPT_BATCHES = 1_024
+MAX_ENTRIES_KEPT = 50_000  # of accept batches that are decided, or that were received from peers: 5 MB
 
 _proposal_of, _ballot_of = attrgetter("proposal"), attrgetter("ballot")
 
@@ -71,7 +71,8 @@ class PendingAccept(msgspec.Struct, gc=False):
 class OwnVote(NamedTuple):
     """A vote of this replica, which counts once its engine `batch` is durable.
 
-    For a whole flight the `phase` is FLIGHT, the `timeline` empty, and the `entry` the flight's number.
+    For a whole accept batch the `phase` is ACCEPT_BATCH, the `timeline` empty, and the `entry` the accept batch's
+    number.
     """
 
     batch: int
@@ -82,12 +83,12 @@ class OwnVote(NamedTuple):
 
 
 def _own_vote(accept: PendingAccept, timeline: bytes, entry: int, phase: str) -> OwnVote:
-    """Return the vote for a proposal, or for a flight that ends with it. An offer gets none that counts."""
+    """Return the vote for a proposal, or for an accept batch that ends with it. An offer gets none that counts."""
     return OwnVote(accept.batch, timeline, entry, accept.proposal.ballot, OFFER if accept.proposal.is_offer else phase)
 
 
 @dataclass(slots=True)
-class Flight:
+class AcceptBatch:
     """Entries of one step that are sent as one message.
 
     * `timelines`, `proposals`, `entries`: columns.
@@ -118,18 +119,18 @@ class Flight:
     def waiting(self) -> Iterator[tuple[Timeline, Proposal]]:
         """Return the entries that are undecided and belong to it."""
         for timeline, proposal in self.members():
-            if timeline.proposal is proposal and proposal.flight is self and proposal.phase == ACCEPT:
+            if timeline.proposal is proposal and proposal.accept_batch is self and proposal.phase == ACCEPT:
                 yield timeline, proposal
 
 
 class AcceptSender:
-    """The proposer's side: flights of this boot."""
+    """The proposer's side: accept batches of this boot."""
 
     def __init__(self, core: Core) -> None:
         self.core = core
         self._step: list[PendingAccept] = []
         self._number = 0
-        self._flights: OrderedDict[int, Flight] = OrderedDict()  # undecided ones
+        self._accept_batches: OrderedDict[int, AcceptBatch] = OrderedDict()  # undecided ones
         self._decided: OrderedDict[int, tuple[list[bytes], bytes]] = OrderedDict()  # timelines and entries of each
         self._entries_kept = 0
 
@@ -149,24 +150,27 @@ class AcceptSender:
             return []
         step, self._step = self._step, []
         self.core.counters.add("fast_accepts", len(step))
-        least = self.core.settings.flight_entries
+        least = self.core.settings.accept_batch_entries
         if len(step) == 1 < least:
             return [self._send_single(step[0], now)]
         votes: list[OwnVote] = []
-        alike: defaultdict[tuple[object, ...], list[PendingAccept]] = defaultdict(list)  # by what a flight shares
+        # by what an accept batch shares
+        alike: defaultdict[tuple[object, ...], list[PendingAccept]] = defaultdict(list)
         for accept in step:
-            if accept.value.popped:  # a flight has no column for it
+            if accept.value.popped:  # an accept batch has no column for it
                 votes.append(self._send_single(accept, now))
             else:
                 proposal, jump = accept.proposal, accept.value.jump
                 alike[proposal.entry == 1, accept.before, proposal.is_offer, jump and jump[1]].append(accept)
         for together in alike.values():
             for part in self._parts(together):
-                votes.append(self._send_single(part[0], now) if len(part) < least else self._send_flight(part, now))
+                votes.append(
+                    self._send_single(part[0], now) if len(part) < least else self._send_accept_batch(part, now)
+                )
         return votes
 
     def _parts(self, members: list[PendingAccept]) -> Iterator[list[PendingAccept]]:
-        """Split the members of a flight so that each message is of bounded size."""
+        """Split the members of an accept batch so that each message is of bounded size."""
         limit = self.core.settings.message_bytes
         weights = [accept.timeline.open_bytes + 2 * len(accept.timeline.key) + 64 for accept in members]
         if sum(weights) <= limit:
@@ -189,33 +193,36 @@ class AcceptSender:
         self.core.timers.wake_at(proposal.due, timeline)
         return _own_vote(accept, timeline.key, proposal.entry, proposal.phase)
 
-    def _send_flight(self, members: list[PendingAccept], now: float) -> OwnVote:
+    def _send_accept_batch(self, members: list[PendingAccept], now: float) -> OwnVote:
         self._number += 1
         timelines = [accept.timeline for accept in members]
         proposals = [accept.proposal for accept in members]
         entries = [proposal.entry for proposal in proposals]
         last = members[-1]  # its batch is the latest
-        keys, columns = [timeline.key for timeline in timelines], loops.flight_columns([one.value for one in members])
+        keys, columns = (
+            [timeline.key for timeline in timelines],
+            loops.accept_batch_columns([one.value for one in members]),
+        )
         message = Accepts(self._number, self.core.boot_id, last.before, keys, pack_i64(entries), *columns)
         message.jump_to = last.value.jump[1] if last.value.jump else 0
-        flight = Flight(message.number, timelines, proposals, entries, message, now, len(entries))
-        flight.is_offer = proposals[0].is_offer
-        self._flights[flight.number] = flight
-        if len(self._flights) > MAX_FLIGHTS:
-            _, oldest = self._flights.popitem(last=False)
+        accept_batch = AcceptBatch(message.number, timelines, proposals, entries, message, now, len(entries))
+        accept_batch.is_offer = proposals[0].is_offer
+        self._accept_batches[accept_batch.number] = accept_batch
+        if len(self._accept_batches) > MAX_ACCEPT_BATCHES:
+            _, oldest = self._accept_batches.popitem(last=False)
             oldest.mixed = True  # its entries are resent one by one
         due = proposals[0].due
         for proposal in proposals:
-            proposal.flight = flight
+            proposal.accept_batch = accept_batch
             if proposal.due < due:
                 due = proposal.due
         self.core.timers.wake_all_at(due, timelines)
         self._broadcast(message, last)
         self.core.counters.add("flights")
-        return _own_vote(last, b"", flight.number, FLIGHT)
+        return _own_vote(last, b"", accept_batch.number, ACCEPT_BATCH)
 
     def _broadcast(self, message: Accept | Accepts, accept: PendingAccept) -> None:
-        """Send a proposal to all peers, or a flight that ends with it."""
+        """Send a proposal to all peers, or an accept batch that ends with it."""
         after = batch_to_flush_first(accept.proposal.entry, self.core.first_ballot, accept.batch)
         try:
             assert after >= accept.batch or accept.proposal.entry > 1, "A first entry is durable before it is sent"
@@ -223,35 +230,38 @@ class AcceptSender:
             self.core.isolation.isolate_and_restart(accept.timeline.key, error)
         self.core.outbox.broadcast(message, after)
 
-    def send_again(self, flight: Flight, peer: int) -> None:
-        """Resend a flight to one peer."""
-        batch = max([timeline.last_write_batch for timeline in flight.timelines])
-        after = batch_to_flush_first(flight.entries[0], self.core.first_ballot, batch)
-        self.core.outbox.send(peer, flight.message, after)
+    def send_again(self, accept_batch: AcceptBatch, peer: int) -> None:
+        """Resend an accept batch to one peer."""
+        batch = max([timeline.last_write_batch for timeline in accept_batch.timelines])
+        after = batch_to_flush_first(accept_batch.entries[0], self.core.first_ballot, batch)
+        self.core.outbox.send(peer, accept_batch.message, after)
 
-    def find(self, number: int) -> Flight | None:
-        """Return a flight that is not decided yet, or None."""
-        return self._flights.get(number)
+    def find(self, number: int) -> AcceptBatch | None:
+        """Return an accept batch that is not decided yet, or None."""
+        return self._accept_batches.get(number)
 
     def leave(self, proposal: Proposal) -> None:
-        """Detach a proposal that ended or continues separately. A flight without proposals is dropped."""
-        flight, proposal.flight = proposal.flight, None
-        if flight is not None:
-            flight.open -= 1
-            if not flight.open:
-                self._flights.pop(flight.number, None)
+        """Detach a proposal that ended or continues separately. An accept batch without proposals is dropped."""
+        accept_batch, proposal.accept_batch = proposal.accept_batch, None
+        if accept_batch is not None:
+            accept_batch.open -= 1
+            if not accept_batch.open:
+                self._accept_batches.pop(accept_batch.number, None)
 
-    def decide(self, flight: Flight) -> None:
-        """Record that a majority has accepted the whole flight. Its entries are kept for a while, for `Unheard`."""
-        del self._flights[flight.number]
-        self._decided[flight.number] = flight.message.timelines, flight.message.entries
-        self._entries_kept += len(flight.entries)
+    def decide(self, accept_batch: AcceptBatch) -> None:
+        """Record that a majority has accepted the whole accept batch.
+
+        Its entries are kept for a while, for `Unheard`.
+        """
+        del self._accept_batches[accept_batch.number]
+        self._decided[accept_batch.number] = accept_batch.message.timelines, accept_batch.message.entries
+        self._entries_kept += len(accept_batch.entries)
         while self._entries_kept > MAX_ENTRIES_KEPT:
             _, (keys, _) = self._decided.popitem(last=False)
             self._entries_kept -= len(keys)
 
     def on_unheard(self, sender: int, message: Unheard) -> None:
-        """Notify a peer of each entry of a decided flight that it did not receive."""
+        """Notify a peer of each entry of a decided accept batch that it did not receive."""
         if message.boot_id == self.core.boot_id:
             keys, entries = self._decided.get(message.number, ([], b""))
             for key, entry in zip(keys, unpack_i64(entries), strict=True):
@@ -259,19 +269,19 @@ class AcceptSender:
 
 
 class AcceptReceiver:
-    """The acceptor's side: flights of peers."""
+    """The acceptor's side: accept batches of peers."""
 
     def __init__(self, core: Core, acceptor: Acceptor) -> None:
         self.core = core
         self.acceptor = acceptor
-        self._received: OrderedDict[tuple[BootId, int], _ReceivedFlight] = OrderedDict()
+        self._received: OrderedDict[tuple[BootId, int], _ReceivedAcceptBatch] = OrderedDict()
         self._entries_kept = 0
 
     def on_accepts(self, sender: int, message: Accepts, now: float) -> None:
         """Accept every entry that nothing conflicts with; the others are answered separately."""
         core, acceptor = self.core, self.acceptor
         ballot, boot_id, entries = (0, message.boot_id), message.boot_id, unpack_i64(message.entries)
-        found, values = core.timelines.find_all(message.timelines), loops.flight_values(message, entries)
+        found, values = core.timelines.find_all(message.timelines), loops.accept_batch_values(message, entries)
         rights = may_propose(boot_id, found, core.replicas, with_offers=True)
         usual, their_values, rest = loops.admit_all(found, rights, entries, values, ballot)
         after = acceptor.accept_all(usual, ballot, their_values)  # nothing was read from the engine meanwhile
@@ -291,10 +301,10 @@ class AcceptReceiver:
                 else:
                     core.isolation.isolate(key, error)
                 others.append(index)
-        self._note(message, _ReceivedFlight(message.timelines, entries, found))
+        self._note(message, _ReceivedAcceptBatch(message.timelines, entries, found))
         core.outbox.send(sender, AcceptedAll(message.number, boot_id, pack_u32(others)), after)
 
-    def _note(self, message: Accepts, received: _ReceivedFlight) -> None:
+    def _note(self, message: Accepts, received: _ReceivedAcceptBatch) -> None:
         if (message.boot_id, message.number) not in self._received:
             self._received[message.boot_id, message.number] = received
             self._entries_kept += len(received.entries)
@@ -303,7 +313,7 @@ class AcceptReceiver:
                 self._entries_kept -= len(oldest.entries)
 
     def on_chosen_all(self, sender: int, message: ChosenAll, now: float) -> None:
-        """Apply the accepted entries of a flight, and fetch the others."""
+        """Apply the accepted entries of an accept batch, and fetch the others."""
         received = self._received.pop((message.boot_id, message.number), None)
         if received is None:
             self.core.outbox.send(sender, Unheard(message.number, message.boot_id))
@@ -323,8 +333,8 @@ class AcceptReceiver:
                 self.core.isolation.isolate(received.timelines[index], error)
 
 
-class _ReceivedFlight(NamedTuple):
-    """A flight received from a peer: its timelines, their entries, and the timelines that were found in memory."""
+class _ReceivedAcceptBatch(NamedTuple):
+    """An accept batch received from a peer: its timelines, their entries, and the timelines that were found in memory."""
 
     timelines: list[bytes]
     entries: list[int]
