@@ -38,13 +38,13 @@ from .comparison import *
 from .cuts import *
 from .damage import *
 from .erasure import *
+from .excerpts import *
 from .feeds import *
 from .files import *
 from .inspection import *
 from .owners import *
 from .ownership import *
 from .peers import *
-from .pieces import *
 from .readers import *
 from .rebalancing import *
 from .sink import *

@@ -181,14 +181,14 @@ class State(_Peer):
     wiped: int
     needs_system: int
     request_ids: list[tuple[int, list[bytes]]]
-    cursor: bytes  # where this piece starts
+    cursor: bytes  # where this installment starts
     next: bytes  # where the next one starts; b"" = this is the last
     row_keys: list[bytes]  # item key + version, as in the engine
     rows: list[bytes]
     deleted_spans: DeletedSpans = ()
     forgotten: int = 0  # the greatest stamp of the request ids that the sender has removed (`timelines/id_kinds.py`)
-    receipts: CopiedReceipts | None = None  # in the first piece
-    deletions: bytes = b""  # a `DeletionSummary`, in the last piece
+    receipts: CopiedReceipts | None = None  # in the first installment
+    deletions: bytes = b""  # a `DeletionSummary`, in the last installment
 
 
 SingleMessage = Prepare | Promise | Accept | Accepted | Nack | Chosen | Fetch | Entries | State

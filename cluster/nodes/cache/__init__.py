@@ -6,7 +6,8 @@ Start with `service.py`, which receives the messages. A read then takes one of t
   current. A page that memory lacks is first loaded from `disk/`.
 - *Miss.* `read_scheduler.py` batches it in a batcher (`read_batchers.py`) and runs a strong read (`reader/`).
 
-`client_reads.py`, `feeds.py` and `spans.py` have the four kinds of requests; `piece_fetches.py` gets what a feed lacks
-before its revalidation. `shared_block_reads.py` and `liveness.py` wrap the transport to other nodes. `read_stats.py`
-and `read_ages.py` count items by age. Imports run from here to `reader/` and `disk/`, and from there to `pages/`.
+`client_reads.py`, `feeds.py` and `spans.py` have the four kinds of requests; `excerpt_fetches.py` gets what a feed
+lacks before its revalidation. `shared_block_reads.py` and `liveness.py` wrap the transport to other nodes.
+`read_stats.py` and `read_ages.py` count items by age. Imports run from here to `reader/` and `disk/`, and from there to
+`pages/`.
 """

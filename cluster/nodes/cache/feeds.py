@@ -1,8 +1,8 @@
 """One request for a feed: the newest items of many timelines, merged (*pure*).
 
-Cached pages usually answer it. For the other timelines the replicas merge their hot rows (`reader/pieces.py`), so most
-get a page without items, which only says where the timeline begins. All pages are revalidated. Those that may have
-further items in the result are extended by another piece, once.
+Cached pages usually answer it. For the other timelines the replicas merge their hot rows (`reader/excerpts.py`), so
+most get a page without items, which only says where the timeline begins. All pages are revalidated. Those that may have
+further items in the result are extended by another excerpt, once.
 
 What is left takes strong reads, only as deep as the result needs: first a few items of each timeline without a
 revalidated page, from the storage tier only; then those that are still too short, doubling the depth each time. From
@@ -31,7 +31,7 @@ from .pages.page import CachedPage
 from .pages.page_cache import PageCache
 from .pages.page_columns import BUCKET_BYTES, NO_PAGE, newest_of_all
 from .read_stats import ReadStats
-from .reader.pieces import PieceQuery, Place, ends_at_blocks
+from .reader.excerpts import ExcerptQuery, Place, ends_at_blocks
 from .reader.requests import PartAnswer, Read
 
 MAX_FEED_BYTES = 4 << 20  # items of one response: a slow node has to send it before its caller times out
@@ -56,7 +56,7 @@ class _Merged(NamedTuple):
 class FeedRead(ClientRead):
     """How deep each timeline has to be read depends on the others, so all reads come after the revalidation, in rounds.
 
-    `fetched`: the indices of the timelines whose newest pieces have come. `longer`: revalidated pages that were
+    `fetched`: the indices of the timelines whose newest excerpts have come. `longer`: revalidated pages that were
     extended, by timeline, each with its successor. The caller takes both.
     """
 
@@ -85,17 +85,17 @@ class FeedRead(ClientRead):
         self._damaged: dict[int, Read] = {}
         self._merged = _Merged(b"", b"", False, [])
         self._is_merged = False  # whether that is of the present pages
-        self._places: dict[Place, int] = {}  # the pieces that are being fetched, with the indices of their timelines
-        self._extended: set[int] = set()  # timelines for which a further piece was requested
+        self._places: dict[Place, int] = {}  # the excerpts that are being fetched, with the indices of their timelines
+        self._extended: set[int] = set()  # timelines for which a further excerpt was requested
 
-    # ------------------------------------------------------------ pieces
+    # ------------------------------------------------------------ excerpts
 
-    def first_pieces(self, indices: list[int]) -> PieceQuery:
+    def first_excerpts(self, indices: list[int]) -> ExcerptQuery:
         """Return the query for timelines without a page. It comes before the revalidation."""
         return self._query({(self.timelines[index], b""): index for index in indices})
 
-    def next_pieces(self) -> PieceQuery | None:
-        """Return the query for revalidated pages that are too short, if pieces may extend any."""
+    def next_excerpts(self) -> ExcerptQuery | None:
+        """Return the query for revalidated pages that are too short, if excerpts may extend any."""
         self._take_round()
         if self._unread or not (short := self._merge()) or self._held_bytes >= _PARTS_BYTES:
             return None
@@ -112,35 +112,35 @@ class FeedRead(ClientRead):
         }
         return self._query(places) if places else None
 
-    def _query(self, places: dict[Place, int]) -> PieceQuery:
+    def _query(self, places: dict[Place, int]) -> ExcerptQuery:
         self._places = places
-        return PieceQuery(list(places), self._after, self._limit)
+        return ExcerptQuery(list(places), self._after, self._limit)
 
-    def take_pieces(self, found: Mapping[Place, CachedPage]) -> None:
-        """Record some of the pieces of the last query."""
+    def take_excerpts(self, found: Mapping[Place, CachedPage]) -> None:
+        """Record some of the excerpts of the last query."""
         self._is_merged = False
-        for place, piece in found.items():
+        for place, excerpt in found.items():
             if self._held_bytes >= _MAX_HELD_BYTES:
                 break
-            self._held_bytes += len(piece.packed)
-            if piece.high:
-                self._extend(self._places[place], piece)
+            self._held_bytes += len(excerpt.packed)
+            if excerpt.high:
+                self._extend(self._places[place], excerpt)
             else:
-                self._pages[index := self._places[place]] = piece
+                self._pages[index := self._places[place]] = excerpt
                 self.fetched.append(index)
         if self.fetched:
             self.lookup.rest = [index for index in self.lookup.rest if self._pages[index] is NO_PAGE]
 
-    def _extend(self, index: int, piece: CachedPage) -> None:
-        """Add a piece to a revalidated page. One of that version and horizon needs no revalidation of its own."""
+    def _extend(self, index: int, excerpt: CachedPage) -> None:
+        """Add an excerpt to a revalidated page. One of that version and horizon needs no revalidation of its own."""
         page = self._pages[index]
-        if piece.low == piece.high:  # blocks begin right there
+        if excerpt.low == excerpt.high:  # blocks begin right there
             self._hot.add(index)
-        elif piece.version == page.version and piece.horizon == page.horizon:
-            if piece.high == page.low:
-                piece = page.extend(piece)
-                self.longer.append((self.timelines[index], page, piece))
-            self._pages[index] = piece
+        elif excerpt.version == page.version and excerpt.horizon == page.horizon:
+            if excerpt.high == page.low:
+                excerpt = page.extend(excerpt)
+                self.longer.append((self.timelines[index], page, excerpt))
+            self._pages[index] = excerpt
 
     def _bound_of(self, index: int) -> bytes:
         """Return the key below which a timeline's items are wanted, b"" for all."""

@@ -53,12 +53,12 @@ from ...model.placement.routing import Routing
 from ...model.placement.topology import TablePolicy, Topology
 from .client_reads import ClientRead, ItemsRead, PagesRead, checked_count
 from .disk.disk_cache import DiskCache, DiskSettings, Loaded
+from .excerpt_fetches import ExcerptFetches
 from .feeds import FeedRead
 from .liveness import LivenessTransport
 from .lookups import Lookup
 from .pages.page import CachedPage
 from .pages.page_cache import PageCache
-from .piece_fetches import PieceFetches
 from .read_batchers import ReadLimits
 from .read_scheduler import ReadScheduler
 from .read_stats import ReadStats
@@ -152,7 +152,7 @@ class CacheService:
         self._scheduler = ReadScheduler(
             name, self._reader, self._transport, self._timer, self._limits, max_queued_bytes, clock, self._update_gauges
         )
-        self._pieces = PieceFetches(self._reader, self._scheduler, self._liveness, self._timer)
+        self._excerpts = ExcerptFetches(self._reader, self._scheduler, self._liveness, self._timer)
 
     def _policy(self, table: str) -> TablePolicy | None:
         return self._topology.policy(table)
@@ -240,7 +240,7 @@ class CacheService:
         self._serving = False
         self._scheduler.refuse()
         self._revalidations.stop()
-        self._pieces.stop()
+        self._excerpts.stop()
         self._scheduler.stop()
         self._speeds.stop()
         self._repaired.stop()
@@ -254,7 +254,7 @@ class CacheService:
         gauges["entries"] = len(self._cache)
         gauges["block_bytes"] = self._blocks.nbytes
         gauges["evictions"] = self._cache.evictions
-        gauges["queue"] = self._revalidating + self._pieces.waiting + self._scheduler.open
+        gauges["queue"] = self._revalidating + self._excerpts.waiting + self._scheduler.open
         gauges["answer_bytes"] = self._scheduler.answer_bytes
 
     # ------------------------------------------------------------ requests
@@ -274,16 +274,16 @@ class CacheService:
         cache.end_loading(loaded)  # while the replicas work
 
     def _read(self, request: ClientRead, deadline: float, reply: Reply) -> None:
-        """Answer a request. A feed first gets pieces for its timelines without a page."""
+        """Answer a request. A feed first gets excerpts for its timelines without a page."""
         self._admit(request.lookup)
         if (
             type(request) is FeedRead
             and request.lookup.rest
-            and self._pieces.is_allowed
+            and self._excerpts.is_allowed
             and (absent := self._served(request.timelines, request.lookup.rest, request.outcomes))
         ):
             then = partial(self._read_found, request, deadline)
-            self._pieces.fetch(request, request.first_pieces(absent), reply, then)
+            self._excerpts.fetch(request, request.first_excerpts(absent), reply, then)
         else:
             self._read_found(request, deadline, reply)
 
@@ -316,8 +316,8 @@ class CacheService:
 
     def _go_on(self, request: ClientRead, deadline: float, reply: Reply, wanted: Callable[[], bool]) -> None:
         """Begin the next round of reads, or reply if none is needed."""
-        if type(request) is FeedRead and (query := self._pieces.next_query(request)):
-            self._pieces.fetch(request, query, reply, partial(self._go_on, request, deadline, wanted=wanted))
+        if type(request) is FeedRead and (query := self._excerpts.next_query(request)):
+            self._excerpts.fetch(request, query, reply, partial(self._go_on, request, deadline, wanted=wanted))
         elif reads := request.next_reads():
             go_on = partial(self._go_on, request, deadline, reply, wanted)
             self._scheduler.read_all(reads, deadline, reply, go_on, wanted)
@@ -357,7 +357,7 @@ class CacheService:
     def _require_room(self, count: int) -> None:
         if not self._serving:
             raise Unavailable(f"{self.name} is stopping")
-        unanswered = self._revalidating + self._pieces.waiting + self._scheduler.open
+        unanswered = self._revalidating + self._excerpts.waiting + self._scheduler.open
         if unanswered + count > self._max_queued_requests:
             self.counters.add("refused", count)
             raise overloaded(

@@ -38,6 +38,7 @@ from ...model.messages import (
     AskCutRanks,
     AskDigests,
     AskEntries,
+    AskExcerpts,
     AskHorizons,
     AskItems,
     AskJournals,
@@ -45,7 +46,6 @@ from ...model.messages import (
     AskMoving,
     AskOverlay,
     AskOwners,
-    AskPieces,
     AskRemainingRows,
     AskRemains,
     AskRestored,
@@ -76,9 +76,9 @@ from .paxos.member import JOINING
 from .paxos.remains import read_remaining_rows
 from .queries.bulk_reads import bucket_in
 from .queries.chunk_search import search_rows
+from .queries.excerpts import ExcerptsAnswer, check_request
 from .queries.later_changes import later_entries, later_rows
 from .queries.owners import OwnerLists
-from .queries.pieces import PiecesAnswer, check_request
 from .queries.slices import Slices, in_one_slice
 from .queries.table_changes import changes_of_table
 from .queries.table_items import TableItems
@@ -252,15 +252,15 @@ def _versions(replica: Replica, message: AskVersions, now: float) -> Answer:
     return answer
 
 
-def _pieces(replica: Replica, message: AskPieces, now: float) -> Answer:
+def _excerpts(replica: Replica, message: AskExcerpts, now: float) -> Answer:
     check_request(message)
     replica.core.timelines.recall_versions(message.others)
     query = AskVersions(message.timelines + message.others)
     versions, after = _votes(replica, query.timelines, lambda without: replica.reads.versions(query, without))
-    answer = PiecesAnswer(replica.reads, message, versions)
-    pieces = answer.read(now)
+    answer = ExcerptsAnswer(replica.reads, message, versions)
+    excerpts = answer.read(now)
     replica.settle_doubts(now)
-    return pieces, max(after, answer.after)
+    return excerpts, max(after, answer.after)
 
 
 def _repair(replica: Replica, message: RepairTimelines, now: float) -> Answer:
@@ -360,7 +360,7 @@ QUERIES: dict[type[Message], QueryHandler] = {
     # readers
     Check: QueryHandler(_check),
     AskVersions: QueryHandler(_versions),
-    AskPieces: QueryHandler(_pieces),
+    AskExcerpts: QueryHandler(_excerpts),
     AskSame: QueryHandler(lambda replica, message, _: replica.reads.same(message)),
     # peers
     AskChosen: QueryHandler(

@@ -40,6 +40,7 @@ from ...model.messages import (
     ChosenAll,
     Dumped,
     Entries,
+    Excerpts,
     Fetch,
     Lost,
     Message,
@@ -47,7 +48,6 @@ from ...model.messages import (
     Overlay,
     PeerBatch,
     PeerMessage,
-    Pieces,
     Pong,
     Prepare,
     Promise,
@@ -613,7 +613,7 @@ class Replica(Member):
 
 
 def _answer_bytes(answer: Message) -> int:
-    if isinstance(answer, Checked | Pieces | Scanned):
+    if isinstance(answer, Checked | Excerpts | Scanned):
         return 64 + sum(map(len, answer.values)) + sum(map(len, answer.keys)) + 100 * len(answer.keys)
     if isinstance(answer, Dumped):
         return 64 + sum(state.nbytes() + 100 * len(state.rows) for state in answer.states)

@@ -8,7 +8,7 @@ from ...base.support.admission import ITEM_BYTES, REQUEST_BYTES, AdmissionContro
 from ...base.support.counters import Counters
 from ...errors import OutcomeUnknown, Unavailable
 from ...infra.transports.base import Reply
-from ...model.messages import AskPieces, AskVersions, Check, Message, Settle, Write
+from ...model.messages import AskExcerpts, AskVersions, Check, Message, Settle, Write
 
 
 class _Request(msgspec.Struct):
@@ -78,5 +78,5 @@ def weight(message: Message) -> tuple[int, int]:
         count, items = len(message.timelines), len(message.keys)
         size = sum(map(len, message.values)) + sum(map(len, message.keys)) + ITEM_BYTES * items
         return count, size + REQUEST_BYTES * count
-    count = len(message.timelines) if isinstance(message, (Check, AskPieces, AskVersions, Settle)) else 1
+    count = len(message.timelines) if isinstance(message, (Check, AskExcerpts, AskVersions, Settle)) else 1
     return count, REQUEST_BYTES * count

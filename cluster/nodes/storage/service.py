@@ -33,9 +33,9 @@ from ...model.messages import (
     AskCheckpointPiece,
     AskClock,
     AskCompactionTurn,
+    AskExcerpts,
     AskFolderStamp,
     AskLosses,
-    AskPieces,
     AskReads,
     AskRestore,
     AskSame,
@@ -298,7 +298,7 @@ class StorageService:
             # Three of those queries are the reads of clients, which background work has to make room for.
             AskSame: Handling(queries.same),
             Check: Handling(queries.check),
-            AskPieces: Handling(queries.check),
+            AskExcerpts: Handling(queries.check),
             # clients
             Write: Handling(writes.write),
             Settle: Handling(writes.settle),

@@ -68,7 +68,7 @@ class CutChecks:
         for part in manifest.parts:
             for state in read_part(target, part, manifest.buckets):
                 states.setdefault(state.timeline, []).append(state)
-        histories = {timeline: self._history_of(pieces) for timeline, pieces in states.items()}
+        histories = {timeline: self._history_of(installments) for timeline, installments in states.items()}
         instant = Instant(began_s, self._world.loop.now)
         for timeline in sorted({*histories, *self._chosen_s}):
             if not is_internal(split_timeline(timeline)[1]):
@@ -77,16 +77,16 @@ class CutChecks:
         if instant.violation:
             self._report(IS_A_CUT, f"{manifest.name}: {instant.violation}")
         self._check_items(target, manifest, histories)
-        for timeline, pieces in states.items():
-            self._check_keys(pieces, histories[timeline])
+        for timeline, installments in states.items():
+            self._check_keys(installments, histories[timeline])
         return histories
 
-    def _history_of(self, pieces: list[TimelineState]) -> History:
+    def _history_of(self, installments: list[TimelineState]) -> History:
         """Return the history that ends with a state. Its last entry may be one that is never chosen."""
-        timeline, version = pieces[0].timeline, pieces[0].version
+        timeline, version = installments[0].timeline, installments[0].version
         history = self._truth.of(timeline).up_to(version)
         chosen = history.entries.get(version)
-        fitting = [one for one in self._stored_s.get((timeline, version), ()) if _fits(one, pieces)]
+        fitting = [one for one in self._stored_s.get((timeline, version), ()) if _fits(one, installments)]
         if fitting and chosen not in fitting:
             history = history.up_to(version - 1)
             history.entries[version] = fitting[0]
@@ -96,16 +96,18 @@ class CutChecks:
             self._report(AS_IT_WAS, f"nobody has proposed version {version} of {show_timeline(timeline)} in it")
         return history
 
-    def _check_keys(self, pieces: list[TimelineState], history: History) -> None:
-        if pieces[0].receipts is None or history.jump_to or self._world.plan.shape.keys_for_s:
+    def _check_keys(self, installments: list[TimelineState], history: History) -> None:
+        if installments[0].receipts is None or history.jump_to or self._world.plan.shape.keys_for_s:
             return  # of an earlier format; or keys may have been lost, or have expired
-        saved = [one for piece in pieces for one in decode_saved(piece.receipts or b"")]
+        saved = [one for installment in installments for one in decode_saved(installment.receipts or b"")]
         found = {(at, one) for at, row, _ in saved for one in decode_receipt(row).request_ids if keyed_id_of(one)}
         known = {at: entry.request_ids for at, entry in history.entries.items() if entry.request_ids}
         expected = {(at, one) for at, ids in known.items() for one in ids if keyed_id_of(one)}
         if wrong := expected ^ {(at, one) for at, one in found if at in known or at > history.version}:
             versions = sorted({at for at, _ in wrong})
-            self._report(HAS_ITS_KEYS, f"it differs at the versions {versions} of {show_timeline(pieces[0].timeline)}")
+            self._report(
+                HAS_ITS_KEYS, f"it differs at the versions {versions} of {show_timeline(installments[0].timeline)}"
+            )
         self._world.counters["keys in backups"] += len(found)
 
     def _narrow(self, instant: Instant, timeline: bytes, backed_up: History) -> None:
@@ -160,14 +162,16 @@ class CutChecks:
                 self._report(AS_IT_WAS, f"{manifest.name} has {restored} as version {history.version} of {owner}")
 
 
-def _fits(entry: Entry, pieces: list[TimelineState]) -> bool:
+def _fits(entry: Entry, installments: list[TimelineState]) -> bool:
     """Return whether an entry can be the last one of a state, by its requests and the rows that it has written."""
-    version = pieces[0].version
-    request_ids = next((ids for piece in pieces for number, ids in piece.request_ids if number == version), None)
+    version = installments[0].version
+    request_ids = next(
+        (ids for installment in installments for number, ids in installment.request_ids if number == version), None
+    )
     if request_ids and without_holds(list(request_ids)) != without_holds(list(entry.request_ids)):
         return False
     written = set(zip(entry.keys or (), entry.values, strict=True))
-    rows = (one for piece in pieces for one in zip(piece.row_keys, piece.rows, strict=True))
+    rows = (one for installment in installments for one in zip(installment.row_keys, installment.rows, strict=True))
     own = [(name[:-VERSION_BYTES], *decode_row(row)) for name, row in rows if version_of(name) == version]
     # Only the time tells it from a later proposal for a retry of the same requests.
     return all((key, value) in written and time_us == entry.written for key, time_us, _, value in own)

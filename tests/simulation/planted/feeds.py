@@ -1,4 +1,4 @@
-"""Planted bugs in the heads and pieces of feeds."""
+"""Planted bugs in the heads and excerpts of feeds."""
 
 from __future__ import annotations
 
@@ -25,37 +25,37 @@ BUGS = [
             Edit(
                 "FeedRead._extend",
                 "page = self._pages[index]",
-                "page = self._pages[index]; piece.version = page.version",
+                "page = self._pages[index]; excerpt.version = page.version",
             )
         ],
-        schedule="test_a_piece_of_a_later_version_is_not_joined_to_a_revalidated_page",
+        schedule="test_an_excerpt_of_a_later_version_is_not_joined_to_a_revalidated_page",
     ),
     Bug(
         "a piece forgets the blocks",
         "a piece ends where blocks may have items",
-        [Edit("PiecesAnswer._head", "if sunk is None else", "if True else")],
-        schedule="test_a_piece_ends_where_blocks_begin",
+        [Edit("ExcerptsAnswer._head", "if sunk is None else", "if True else")],
+        schedule="test_an_excerpt_ends_where_blocks_begin",
     ),
     Bug(
         "a piece has rows of the open entry",
         "a row above the chosen version is invisible",
         [
             Edit("_plain_rows", "timeline.chosen", "timeline.chosen + 1"),
-            Edit("PiecesAnswer._scan", "<= timeline.chosen", ">= 0"),  # so that the test has to find it
+            Edit("ExcerptsAnswer._scan", "<= timeline.chosen", ">= 0"),  # so that the test has to find it
         ],
-        schedule="test_a_piece_has_no_row_of_an_open_entry",
+        schedule="test_an_excerpt_has_no_row_of_an_open_entry",
     ),
     Bug(
         "a piece has deleted spans",
         "an item of a deleted span is invisible",
         [Edit("_plain_rows", "timeline.cleared", "0")],
-        schedule="test_a_piece_has_no_item_of_a_deleted_span",
+        schedule="test_an_excerpt_has_no_item_of_a_deleted_span",
     ),
     Bug(
         "a piece of a replica behind its links",
         "hot rows and blocks of a piece are of one version",
-        [Edit("PiecesAnswer._head", "self._reads.links_of(timeline, now)", "self._reads.links.of_owner(key)")],
-        schedule="test_a_replica_that_is_behind_its_links_gives_no_piece",
+        [Edit("ExcerptsAnswer._head", "self._reads.links_of(timeline, now)", "self._reads.links.of_owner(key)")],
+        schedule="test_a_replica_that_is_behind_its_links_gives_no_excerpt",
     ),
     Bug(
         "a head by the meta row alone",

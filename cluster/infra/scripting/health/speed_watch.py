@@ -16,10 +16,10 @@ import msgspec
 from ....model.messages import (
     AskChosen,
     AskCutRanks,
+    AskExcerpts,
     AskItems,
     AskNewestRows,
     AskOverlay,
-    AskPieces,
     AskSame,
     AskVersions,
     BlockRead,
@@ -55,7 +55,7 @@ IDLE_S = 2.0  # after the last call, rounds end
 
 _PING = Ping()
 _READS = (ReadFeed, ReadItems, ReadPages, ReadSpan, ReadSpans)
-_OF_READERS = (AskNewestRows, AskPieces, AskSame, AskVersions, BlockRead, Check, Settle)
+_OF_READERS = (AskNewestRows, AskExcerpts, AskSame, AskVersions, BlockRead, Check, Settle)
 _OF_JOBS = (AskChosen, AskCutRanks, AskItems, AskOverlay, Dump, DumpCut, FileInfo, FileRead, Scan)
 _WATCHED = frozenset({Write, *_READS, *_OF_READERS, *_OF_JOBS})
 """Requests that another node can take over, and that don't wait for events."""

@@ -6,6 +6,6 @@ Everything here is free of I/O: scripts yield calls (`scripting/effects.py`). St
 - The version: `round_planner.py` picks the replicas, `page_revalidation.py` is the shortcut for cached pages, and
   `standby_replicas.py` keeps the third replica ready for it.
 - The data: `answer_builder.py`, `merged_range.py` (hot rows with cold blocks), `block_reader.py`, `block_prefetch.py`;
-  `newest_rows.py` is the shortcut for first reads and look-ups, and `pieces.py` the one for feeds.
+  `newest_rows.py` is the shortcut for first reads and look-ups, and `excerpts.py` the one for feeds.
 - Limits: `settings.py`, `read_timeouts.py`.
 """

@@ -57,10 +57,10 @@ from ..pages.runs import MAX_PAGED_ITEMS
 from .answer_builder import AnswerBuilder, plain_answer
 from .block_prefetch import BlockPrefetcher
 from .block_reader import BlockReader
+from .excerpts import ExcerptReader
 from .merged_range import StartOver
 from .newest_rows import MIN_LOOK_UPS, NodeBatch, add_to_batches
 from .page_revalidation import PageRevalidator
-from .pieces import PieceReader
 from .read_timeouts import ReadTimeouts
 from .requests import (
     Moved,
@@ -127,7 +127,7 @@ class StrongReader:
         self.timeouts = ReadTimeouts(self.settings, self.suspicion, clock)
         self._revalidator = PageRevalidator(self.suspicion, self._incarnations, self.counters, self.timeouts)
         self._standby = StandbyReplicas(cache, self._planner, self.suspicion, self.settings.work_timeout_s)
-        self.pieces = PieceReader(self._planner, self.suspicion, self.timeouts, self.counters)
+        self.excerpts = ExcerptReader(self._planner, self.suspicion, self.timeouts, self.counters)
         self._block_reader = BlockReader(
             routing,
             blocks,
@@ -208,7 +208,8 @@ class StrongReader:
                 page = None
             warm, is_short, most_items = False, False, self.settings.page_items
             if page is None and all(read.in_part for read in group):
-                most_items = 1  # in the place of a piece: later feeds would load a long page in vain, again and again
+                # in the place of an excerpt: later feeds would load a long page in vain, again and again
+                most_items = 1
             elif page is None and is_for_disk:
                 is_enough = group[0].limit >= _ENOUGH_ITEMS and not group[0].key
                 warm, most_items = True, min(most_items, _ENOUGH_ITEMS if is_enough else DISK_PAGE_ITEMS)

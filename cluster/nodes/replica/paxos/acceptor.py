@@ -79,7 +79,7 @@ def _note_own_time(core: Core, timelines: list[Timeline], values: list[Value]) -
                 core.meta_rows.save(timeline)
 
 
-def next_piece(timeline: Timeline, incoming: IncomingState) -> Fetch:
+def next_installment(timeline: Timeline, incoming: IncomingState) -> Fetch:
     """Return the request that continues a state transfer."""
     first = 0 if timeline.repairing else timeline.chosen + 1  # a timeline being repaired need not be behind
     return Fetch(timeline.key, first, incoming.expected, incoming.version, incoming.receipts_to)
@@ -355,7 +355,7 @@ class Acceptor:
                 self.fetch(self.core.timelines.to_catch_up(system_timeline(bucket_of(timeline.key))), peer, now)
                 return
             if not incoming.complete and (is_patient or peer == incoming.sender):
-                peer, request = incoming.sender, next_piece(timeline, incoming)
+                peer, request = incoming.sender, next_installment(timeline, incoming)
         timeline.asked_until = now + self.core.settings.fetch_timeout_s
         self.core.counters.add("fetches")
         self._outbox.send(peer, request)

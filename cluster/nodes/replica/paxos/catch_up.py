@@ -1,12 +1,12 @@
 """Catching up: by log entries while the sender still has them, otherwise by the timeline's whole state.
 
-A state transfer comes in pieces and replaces what the receiver has, in one write. Rows that the sender has evicted are
-found only through cold links, so a state is installed only after the receiver has applied the bucket's system timeline
-as far as the sender had. Otherwise there would be a moment with neither row nor link.
+A state transfer comes in installments and replaces what the receiver has, in one write. Rows that the sender has
+evicted are found only through cold links, so a state is installed only after the receiver has applied the bucket's
+system timeline as far as the sender had. Otherwise there would be a moment with neither row nor link.
 
-A state of one piece, for a timeline with few rows, is written directly. Any other is staged on disk (`incoming.py`), so
-that neither memory nor the length of a step depends on the size of a timeline. Meanwhile the sender keeps its log tail
-(`state/held_tails.py`).
+A state of one installment, for a timeline with few rows, is written directly. Any other is staged on disk
+(`incoming.py`), so that neither memory nor the length of a step depends on the size of a timeline. Meanwhile the sender
+keeps its log tail (`state/held_tails.py`).
 """
 
 from __future__ import annotations
@@ -38,8 +38,9 @@ from .incoming import IncomingStates, is_wanted
 from .receipt_copies import ReceiptCopies
 from .whole_states import put_state
 
-ROWS_PER_PIECE = 10_000  # rows scanned: millions may be hidden, and add little to the piece's size
-_PASSED_PER_SENT = 16  # bytes of rows that are left out, for each byte of a piece: more than writers add meanwhile
+ROWS_PER_INSTALLMENT = 10_000  # rows scanned: millions may be hidden, and add little to the installment's size
+# bytes of rows that are left out, for each byte of an installment: more than writers add meanwhile
+_PASSED_PER_SENT = 16
 
 
 class CatchUp:
@@ -56,7 +57,7 @@ class CatchUp:
     # ---- the sender's side
 
     def on_fetch(self, timeline: Timeline, sender: int, message: Fetch) -> None:
-        """Answer with entries, or with a piece of state if the log does not reach back far enough (never to 0)."""
+        """Answer with entries, or with an installment of state if the log does not reach back far enough (never to 0)."""
         first = place_in_log(self.core, timeline, message.first - 1) + 1
         if first <= timeline.floor and first <= timeline.chosen:
             self._send_state(timeline, sender, message)
@@ -82,7 +83,7 @@ class CatchUp:
         if receipts is not None and receipts.more:
             self._receipts.send_alone(timeline, sender, receipts)
             return
-        names, rows, following = self._piece(timeline, version, cursor)
+        names, rows, following = self._installment(timeline, version, cursor)
         size = sum(map(len, names)) + sum(map(len, rows))
         needs = 0 if is_system(key) else self.core.timelines.of(system_timeline(bucket_of(key))).chosen
         recent = [] if following else self.recent_records(timeline, version)
@@ -120,16 +121,16 @@ class CatchUp:
             timeline.last_write_batch,
         )
 
-    def _piece(self, timeline: Timeline, version: int, cursor: bytes) -> tuple[list[bytes], list[bytes], bytes]:
-        """Return the names and rows of a piece, and the cursor of the next one, b"" for none."""
+    def _installment(self, timeline: Timeline, version: int, cursor: bytes) -> tuple[list[bytes], list[bytes], bytes]:
+        """Return the names and rows of an installment, and the cursor of the next one, b"" for none."""
         prefix = rows_prefix(timeline.key)
         names: list[bytes] = []
         rows: list[bytes] = []
         size, last = 0, b""
         for seen, (name, row) in enumerate(self.core.engine.scan_once(prefix + cursor, prefix_end(prefix))):
             item, row_version = name[len(prefix) : -VERSION_BYTES], version_of(name)
-            is_full = size >= self.core.settings.transfer_bytes or seen >= ROWS_PER_PIECE
-            # No row may arrive without the one that replaces it, which may be gone before the next piece.
+            is_full = size >= self.core.settings.transfer_bytes or seen >= ROWS_PER_INSTALLMENT
+            # No row may arrive without the one that replaces it, which may be gone before the next installment.
             if is_full and not (is_system(timeline.key) and item == last):
                 while row_version <= version and names and names[-1][:-VERSION_BYTES] == item:
                     del names[-1], rows[-1]
@@ -181,9 +182,9 @@ class CatchUp:
         self._release(timeline, now)
 
     def on_state(self, timeline: Timeline, sender: int, message: State, now: float) -> None:
-        """Collect the pieces of a state; install them when complete."""
+        """Collect the installments of a state; install them when complete."""
         if not self.incoming.expects(timeline, sender, message, now):
-            return  # a piece of an abandoned transfer, or a duplicate
+            return  # an installment of an abandoned transfer, or a duplicate
         timeline.asked_until = 0.0
         if not is_wanted(timeline, message.version):
             timeline.repairing = False
@@ -210,7 +211,7 @@ class CatchUp:
         self._install(timeline, incoming)
         self.incoming.forget(timeline)
         if timeline.ballot == NO_BALLOT:
-            self.acceptor.fetch(timeline, sender, now)  # the sender has advanced while it sent the pieces
+            self.acceptor.fetch(timeline, sender, now)  # the sender has advanced while it sent the installments
         self._release(timeline, now)
 
     def install_first(self, timeline: Timeline, first: IncomingState) -> None:

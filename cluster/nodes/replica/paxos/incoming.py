@@ -1,8 +1,8 @@
 """The states that a replica is receiving: their rows wait on disk (`state/staging.py`), not in memory (*pure*).
 
-A transfer may take minutes, so a lost message must not make it start over. The next piece is requested again from the
-same sender, and other peers are not asked until that one has been silent for as long as the transfer has taken so far.
-A transfer is dropped when it is no longer wanted, after a long silence, and by a restart.
+A transfer may take minutes, so a lost message must not make it start over. The next installment is requested again from
+the same sender, and other peers are not asked until that one has been silent for as long as the transfer has taken so
+far. A transfer is dropped when it is no longer wanted, after a long silence, and by a restart.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from ..state.core import Core
 from ..state.engine import NAME
 from ..state.rows import VERSION_BYTES, decode_record, keys_with_rows, log_key, row_key, rows_prefix, version_of
 from ..state.timeline import IncomingState, Timeline
-from .acceptor import next_piece
+from .acceptor import next_installment
 
 # In multiples of `fetch_timeout_s`:
 MAX_WAIT = 30
@@ -55,48 +55,54 @@ class IncomingStates:
         self._timelines: dict[bytes, Timeline] = {}
         self._check_at = 0.0
 
-    def expects(self, timeline: Timeline, sender: int, piece: State, now: float) -> bool:
-        """Return whether a piece continues the transfer in progress, or may begin another in its place."""
+    def expects(self, timeline: Timeline, sender: int, installment: State, now: float) -> bool:
+        """Return whether an installment continues the transfer in progress, or may begin another in its place."""
         incoming = timeline.incoming
         if incoming is None:
-            return not piece.cursor
-        if piece.cursor:
+            return not installment.cursor
+        if installment.cursor:
             expected = incoming.sender, incoming.version, incoming.expected
-            return not incoming.complete and (sender, piece.version, piece.cursor) == expected
+            return not incoming.complete and (sender, installment.version, installment.cursor) == expected
         if now >= incoming.patient_until:
             return True
-        return sender == incoming.sender and piece.version > incoming.version  # it can't continue the earlier one
+        return sender == incoming.sender and installment.version > incoming.version  # it can't continue the earlier one
 
-    def take(self, timeline: Timeline, sender: int, piece: State, now: float) -> IncomingState:
-        """Take a piece that is expected, and request the next one."""
+    def take(self, timeline: Timeline, sender: int, installment: State, now: float) -> IncomingState:
+        """Take an installment that is expected, and request the next one."""
         incoming, timeout_s = timeline.incoming, self._core.settings.fetch_timeout_s
-        if incoming is None or not piece.cursor:
+        if incoming is None or not installment.cursor:
             self.forget(timeline)
-            incoming = timeline.incoming = IncomingState(piece.version, sender, began=now)
+            incoming = timeline.incoming = IncomingState(installment.version, sender, began=now)
             incoming.receipts_to = max(timeline.chosen, self._core.receipts.copied.get(timeline.key, 0))
             self._timelines[timeline.key] = timeline
-        self._core.timelines.note_copied(timeline.key, sum(map(len, piece.row_keys)) + sum(map(len, piece.rows)))
-        add_rows(timeline.key, incoming, list(zip(piece.row_keys, piece.rows, strict=True)))
-        incoming.needs_system = max(incoming.needs_system, piece.needs_system)
+        self._core.timelines.note_copied(
+            timeline.key, sum(map(len, installment.row_keys)) + sum(map(len, installment.rows))
+        )
+        add_rows(timeline.key, incoming, list(zip(installment.row_keys, installment.rows, strict=True)))
+        incoming.needs_system = max(incoming.needs_system, installment.needs_system)
         incoming.patient_until = now + timeout_s + min(now - incoming.began, MAX_WAIT * timeout_s)
-        if piece.next:
+        if installment.next:
             self.stage(timeline, incoming)
-            incoming.expected, timeline.asked_until = piece.next, now + timeout_s
+            incoming.expected, timeline.asked_until = installment.next, now + timeout_s
             self.request(timeline, incoming, now)
         else:
-            incoming.complete, incoming.deletions = True, piece.deletions
-            incoming.ballot, incoming.origin, incoming.request_ids = piece.ballot, piece.origin, piece.request_ids
+            incoming.complete, incoming.deletions = True, installment.deletions
+            incoming.ballot, incoming.origin, incoming.request_ids = (
+                installment.ballot,
+                installment.origin,
+                installment.request_ids,
+            )
             incoming.wiped, incoming.deleted_spans, incoming.forgotten = (
-                piece.wiped,
-                piece.deleted_spans,
-                piece.forgotten,
+                installment.wiped,
+                installment.deleted_spans,
+                installment.forgotten,
             )
         return incoming
 
     def request(self, timeline: Timeline, incoming: IncomingState, now: float) -> None:
-        """Request the next piece."""
+        """Request the next installment."""
         incoming.due = now + self._core.settings.fetch_timeout_s
-        self._core.outbox.send(incoming.sender, next_piece(timeline, incoming))
+        self._core.outbox.send(incoming.sender, next_installment(timeline, incoming))
 
     def stage(self, timeline: Timeline, incoming: IncomingState, *, with_open_entry: bool = False) -> None:
         """Move the rows of a state from memory to its area.

@@ -58,7 +58,8 @@ from .proposer import LONGEST_PAUSE_S, Proposer
 from .round_zero import may_propose, must_offer
 
 MAX_TIMEOUT_MS = 300_000
-MAX_REQUEST_BYTES = MAX_FRAME_BYTES // 2  # an Accept or a Promise with it fits in a frame, even next to a State's piece
+# an Accept or a Promise with it fits in a frame, even next to a State's installment
+MAX_REQUEST_BYTES = MAX_FRAME_BYTES // 2
 
 # The fields of a `Write` that the fast path honours. A request that uses any other goes to the proposer.
 _FAST_PATH_FIELDS = {

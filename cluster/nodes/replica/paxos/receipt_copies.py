@@ -2,9 +2,10 @@
 
 A busy timeline has far more receipts than memory holds, or than could be sent while its log tail is kept. So they come
 before the state, by version, from the first that the receiver lacks; the last of them come with the state's first
-piece. They are facts about chosen entries, so the receiver writes them at once, whether or not the state follows.
+installment. They are facts about chosen entries, so the receiver writes them at once, whether or not the state follows.
 
-The entries that wait for consumer groups (`state/kept_changes.py`) are such facts too, and travel in the same pieces.
+The entries that wait for consumer groups (`state/kept_changes.py`) are such facts too, and travel in the same
+installments.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from ..state.rows import version_of
 from ..state.timeline import Timeline
 
 MAX_COPYING = 1_000  # timelines whose progress is remembered; others begin again
-_ROW_OVERHEAD = 400  # keeps a piece of small receipts to some milliseconds of work
+_ROW_OVERHEAD = 400  # keeps an installment of small receipts to some milliseconds of work
 
 
 def put_receipts(core: Core, key: bytes, rows: list[tuple[int, bytes, bytes]]) -> None:
@@ -33,7 +34,7 @@ class ReceiptCopies:
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._due: dict[bytes, float] = {}  # when the next piece of a timeline should have arrived
+        self._due: dict[bytes, float] = {}  # when the next installment of a timeline should have arrived
 
     def read(self, timeline: Timeline, message: Fetch, up_to: int | None = None) -> CopiedReceipts:
         """Return the next receipts that the sender of a `Fetch` lacks. `up_to`: another version than the timeline's."""
@@ -73,9 +74,9 @@ class ReceiptCopies:
     def send_alone(self, timeline: Timeline, peer: int, receipts: CopiedReceipts) -> None:
         """Send receipts that are not the last ones."""
         if self._core.outbox.has_room(receipts.nbytes(), timeline.last_write_batch):
-            piece = State(timeline.key, timeline.chosen, NO_BALLOT, NO_BOOT_ID, 0, 0, [], b"", b"", [], [])
-            piece.receipts = receipts
-            self._core.outbox.send(peer, piece, timeline.last_write_batch)
+            installment = State(timeline.key, timeline.chosen, NO_BALLOT, NO_BOOT_ID, 0, 0, [], b"", b"", [], [])
+            installment.receipts = receipts
+            self._core.outbox.send(peer, installment, timeline.last_write_batch)
 
     def complete_to(self, timeline: Timeline) -> int:
         """Return the version up to which this replica has the receipts of a timeline."""

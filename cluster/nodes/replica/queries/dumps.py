@@ -2,11 +2,11 @@
 
 Unlike a scan of the sink, a dump iterates over the meta rows of timelines, not over their rows, so a timeline without
 rows (all of them sunk, or wiped) is still included with its version. A timeline that is too large for one answer is
-sent in pieces, all as of the version of the first; unless the rows are frozen, its log tail is kept until the last
-piece. Its receipts come first. A `row_cursor` among them is a version, which is shorter than any item key.
+sent in installments, all as of the version of the first; unless the rows are frozen, its log tail is kept until the
+last installment. Its receipts come first. A `row_cursor` among them is a version, which is shorter than any item key.
 
-A state in one piece has a *fingerprint*: a hash of the stored rows and facts that it is made of. Hashing them costs far
-less than making the state, so the replica does that first, and sends no more if the backup knows the result.
+A state in one installment has a *fingerprint*: a hash of the stored rows and facts that it is made of. Hashing them
+costs far less than making the state, so the replica does that first, and sends no more if the backup knows the result.
 """
 
 from __future__ import annotations
@@ -107,27 +107,29 @@ class Dumps:
                 yield from ahead.before(key)
             goes_on = key == message.cursor and message.at >= 0
             at, row_cursor = (message.at, message.row_cursor) if goes_on else (-1, b"")
-            piece = _Piece(core, rows, key, at, row_cursor, limit, known, source, with_receipts=message.with_receipts)
+            installment = _Installment(
+                core, rows, key, at, row_cursor, limit, known, source, with_receipts=message.with_receipts
+            )
             if damaged is not None and core.quarantine.has_lost(key):
-                piece.read_remains(damaged)
+                installment.read_remains(damaged)
             else:
                 core.isolation.set_subject(key)
-                yield from piece.read()
+                yield from installment.read()
             core.isolation.subject = b""
-            answer.whole &= piece.is_as_asked
-            if piece.state is None:
+            answer.whole &= installment.is_as_asked
+            if installment.state is None:
                 continue
-            answer.states.append(piece.state)
-            systems.append(piece.system_version)
-            size += piece.size
-            after = max(after, piece.last_write_batch)
-            if piece.state.more:
-                answer.cursor, answer.row_cursor = key, piece.next_row
+            answer.states.append(installment.state)
+            systems.append(installment.system_version)
+            size += installment.size
+            after = max(after, installment.last_write_batch)
+            if installment.state.more:
+                answer.cursor, answer.row_cursor = key, installment.next_row
                 if source is not _Source.CUT and not core.quarantine.covers(key):  # else nothing trims it
-                    core.tails.hold(core.timelines.read_only(key), BACKUP, piece.state.version)
+                    core.tails.hold(core.timelines.read_only(key), BACKUP, installment.state.version)
                 break
             if goes_on:
-                core.tails.release(key, BACKUP, piece.state.version)
+                core.tails.release(key, BACKUP, installment.state.version)
             if len(systems) % _TIMELINES_PER_SLICE == 0 and rows.is_slice_over:
                 yield
         answer.systems = pack_i64(systems)
@@ -162,7 +164,7 @@ def _known_in(message: Dump) -> set[bytes] | None:
     return {joined[at : at + FINGERPRINT_BYTES] for at in range(0, len(joined), FINGERPRINT_BYTES)}
 
 
-class _Piece:
+class _Installment:
     """A timeline's state from `row_cursor` on, as of version `at` (-1: the current one), up to about `limit` bytes.
 
     `state`: None for a timeline without a chosen entry. `is_as_asked`: the state is as of the requested version.
@@ -289,7 +291,7 @@ class _Piece:
 
     @property
     def _first_item(self) -> bytes:
-        """Where the rows of this piece begin."""
+        """Where the rows of this installment begin."""
         return self._row_cursor if len(self._row_cursor) > VERSION_BYTES else b""
 
     def _add_receipts(self, state: TimelineState, stored: Timeline) -> Slices[None]:
@@ -315,7 +317,10 @@ class _Piece:
         return timeline.chosen if self._at < 0 else self._at
 
     def _without_rows(self, timeline: Timeline, version: int) -> TimelineState:
-        """Begin the state. The first piece has the request ids of the last entries, and the summary of deletions."""
+        """Begin the state.
+
+        The first installment has the request ids of the last entries, and the summary of deletions.
+        """
         oldest = max(timeline.log_low, version - self._core.settings.request_id_entries + 1, 1)
         last = [] if self._row_cursor else self._rows.records(self._key, range(oldest, version + 1))
         ids = [(entry, record.request_ids) for entry, record in last]

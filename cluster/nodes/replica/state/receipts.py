@@ -176,7 +176,7 @@ class Receipts:
     def restore(
         self, timeline: bytes, request_ids: Iterable[tuple[int, list[bytes]]], rows: Iterable[tuple[bytes, bytes]]
     ) -> None:
-        """Make receipts from a piece of a backup's state, for its last entries that have aliases and still have items.
+        """Make receipts from an installment of a backup's state, for its last entries that have aliases and still have items.
 
         Work that was under way during the backup comes again, and its `OnceKey` must find what it wrote then.
         """
@@ -187,8 +187,8 @@ class Receipts:
                 puts.setdefault(version_of(name), []).append(name[:-VERSION_BYTES])
         for entry, keys in puts.items():
             appended = {key for key in keys if _APPENDED.search(key, TIMESTAMP_BYTES)}
-            if of_earlier_pieces := self.get(timeline, entry):
-                appended.update(of_earlier_pieces.appended)
+            if of_earlier_installments := self.get(timeline, entry):
+                appended.update(of_earlier_installments.appended)
             receipt = Receipt(self._wall_us(), WROTE, aliased[entry], sorted(appended))
             self.put_copy(receipt_key(timeline, entry), encode_receipt(receipt))
 

@@ -161,10 +161,11 @@ class Proposal(msgspec.Struct, eq=False):
 
 @dataclass(slots=True)
 class IncomingState:
-    """A state transfer in progress: pieces of a timeline's state, installed together when complete.
+    """A state transfer in progress: installments of a timeline's state, installed together when complete.
 
-    `expected`: the cursor of the next piece; any other would leave a gap. `due`: when that piece should have arrived.
-    `source`: the sender's name, if it is of another group. `patient_until`: when another sender may take over.
+    `expected`: the cursor of the next installment; any other would leave a gap. `due`: when that installment should
+    have arrived. `source`: the sender's name, if it is of another group. `patient_until`: when another sender may take
+    over.
 
     `rows`: those that are not yet in its `area` (`staging.py`), or, with `is_in_place`, among the timeline's rows.
     `staged_to`: the area also has the timeline's own later entries up to this one. `first_row`, `link_versions`: the
@@ -301,7 +302,7 @@ class Timeline:
         # While it catches up with its peers.
         self.held: tuple[int, Prepare | Accept] | None = None  # a message about a later entry, with its sender
         self.asked_until = 0.0  # until then it waits for what it has asked a peer for, and does not ask again
-        self.incoming: IncomingState | None = None  # a whole state that arrives in pieces
+        self.incoming: IncomingState | None = None  # a whole state that arrives in installments
         self.repairing = False  # its state is to be replaced, even by one of the same version
 
         # The greatest version that cold links rely on, as of version `linked_at` of the bucket's system timeline.

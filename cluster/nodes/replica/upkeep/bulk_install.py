@@ -182,19 +182,22 @@ class BulkInstall:
         return core.copied_batch
 
 
-def first_state(piece: TimelineState) -> IncomingState:
-    """Return the state that begins with a piece, without its rows."""
+def first_state(installment: TimelineState) -> IncomingState:
+    """Return the state that begins with an installment, without its rows."""
     state = IncomingState(
-        piece.version, wiped=piece.wiped, deleted_spans=piece.deleted_spans, request_ids=piece.request_ids
+        installment.version,
+        wiped=installment.wiped,
+        deleted_spans=installment.deleted_spans,
+        request_ids=installment.request_ids,
     )
-    state.deletions = piece.deletions
-    if len(piece.request_ids) < piece.version:
-        state.forgotten = piece.forgotten
+    state.deletions = installment.deletions
+    if len(installment.request_ids) < installment.version:
+        state.forgotten = installment.forgotten
     return state
 
 
 def _is_whole_and_of_items(state: TimelineState) -> bool:
-    """Return whether a state is in one piece, and not of links, which the replica has to apply."""
+    """Return whether a state is in one installment, and not of links, which the replica has to apply."""
     return not (state.before or state.more or is_system(state.timeline))
 
 

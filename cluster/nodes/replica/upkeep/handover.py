@@ -59,7 +59,7 @@ from ....model.messages import (
 )
 from ....model.placement.bucket_set import BucketSet
 from ....model.placement.rebalancing import GroupShare, Rebalancing
-from ..paxos.acceptor import Acceptor, next_piece
+from ..paxos.acceptor import Acceptor, next_installment
 from ..paxos.catch_up import CatchUp
 from ..paxos.peer_messages import weight
 from ..paxos.proposer import Proposer
@@ -478,9 +478,9 @@ class Handover:
         """Return the next request for a timeline. A state transfer goes on where an earlier round has failed."""
         incoming = timeline.incoming
         if incoming is not None and incoming.source == source and not incoming.complete:
-            return next_piece(timeline, incoming)
+            return next_installment(timeline, incoming)
         if incoming is not None:
-            incoming.patient_until = 0.0  # the first piece of another state replaces it
+            incoming.patient_until = 0.0  # the first installment of another state replaces it
         return Fetch(timeline.key, timeline.chosen + 1)
 
     def take(self, message: CopiedEntries, now: float, source: str = "") -> list[Fetch]:

@@ -518,7 +518,8 @@ class Maintenance:
 class _SupersededRows:
     """The `names` of the rows of a timeline that other rows hide at every version from `floor` on.
 
-    So the rows are complete as of each version from the floor on, which a state transfer in several pieces relies on.
+    So the rows are complete as of each version from the floor on, which a state transfer in several installments relies
+    on.
     """
 
     def __init__(self, engine: Engine, key: bytes) -> None:

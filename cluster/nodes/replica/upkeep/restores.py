@@ -84,7 +84,7 @@ Ids = Sequence[tuple[int, list[bytes]]]
 _Row = tuple[bytes, bytes]
 
 
-class _Pieces(NamedTuple):
+class _Installments(NamedTuple):
     """What has arrived of a state: its `rows` (see `TimelineState.after`), and the `cursor` after them."""
 
     state: IncomingState
@@ -142,7 +142,7 @@ class Restores:
         self._core = core
         self._catch_up = catch_up
         self._bulk = BulkInstall(core, watched)
-        self._pieces: dict[bytes, _Pieces] = {}  # timelines that are received in pieces
+        self._installments: dict[bytes, _Installments] = {}  # timelines that are received in installments
         row = core.engine.get(RESTORE_KEY)
         self.marker = _markers.decode(row) if row is not None else RestoreMarker()
         self._marker_batch = 0  # engine batch that holds the marker
@@ -178,7 +178,7 @@ class Restores:
     def take(self, message: Restore) -> int:
         """Install states, or verify existing ones. Return the engine batch that must be durable before the response.
 
-        Raises InvalidRequest where this replica has something else, Unavailable when pieces are missing.
+        Raises InvalidRequest where this replica has something else, Unavailable when installments are missing.
         """
         if message.restore != self.marker.restore:
             raise Unavailable(f"storage replica {self._core.replica} has not joined restore {message.restore} yet")
@@ -203,44 +203,44 @@ class Restores:
         return self._bulk.put(batch) if batch else after
 
     def _take_singly(self, state: TimelineState) -> int:
-        """Install or verify a state, or a piece of one. Return the engine batch of the timeline's last write."""
+        """Install or verify a state, or an installment of one. Return the engine batch of the timeline's last write."""
         self._bulk.make_way()
         timeline = self._core.timelines.of(state.timeline)
         if not self._came_before(timeline, state):
-            self._take_piece(timeline, state)
+            self._take_installment(timeline, state)
         return timeline.last_write_batch
 
-    def _came_before(self, timeline: Timeline, piece: TimelineState) -> bool:
-        """Return whether a piece is a duplicate (never the first one): a caller without a response resends it."""
-        if not piece.before:
+    def _came_before(self, timeline: Timeline, installment: TimelineState) -> bool:
+        """Return whether an installment is a duplicate (never the first one): a caller without a response resends it."""
+        if not installment.before:
             return False
-        known = self._pieces.get(timeline.key)
+        known = self._installments.get(timeline.key)
         if known is None:
-            return timeline.chosen == piece.version
-        return piece.more and (known.state.version, known.rows) == (piece.version, piece.after)
+            return timeline.chosen == installment.version
+        return installment.more and (known.state.version, known.rows) == (installment.version, installment.after)
 
-    def _take_piece(self, timeline: Timeline, piece: TimelineState) -> None:
-        """Write the rows of a piece, or compare them: a timeline may not fit in memory."""
-        known = self._pieces.pop(timeline.key, None)
-        if not piece.before:
-            known = _Pieces(first_state(piece))
-        elif known is None or (known.state.version, known.rows) != (piece.version, piece.before):
+    def _take_installment(self, timeline: Timeline, installment: TimelineState) -> None:
+        """Write the rows of an installment, or compare them: a timeline may not fit in memory."""
+        known = self._installments.pop(timeline.key, None)
+        if not installment.before:
+            known = _Installments(first_state(installment))
+        elif known is None or (known.state.version, known.rows) != (installment.version, installment.before):
             raise Unavailable(
                 f"storage replica {self._core.replica} has lost the first pieces of a timeline: send them again"
             )
-        rows = list(zip(piece.row_keys, piece.rows, strict=True))
+        rows = list(zip(installment.row_keys, installment.rows, strict=True))
         if timeline.chosen:
-            self._compare(timeline, known, rows, is_last=not piece.more)
+            self._compare(timeline, known, rows, is_last=not installment.more)
         else:
-            self._write(timeline, known.state, rows, piece.receipts, is_last=not piece.more)
-        if piece.more:
+            self._write(timeline, known.state, rows, installment.receipts, is_last=not installment.more)
+        if installment.more:
             cursor = prefix_end(rows[-1][NAME][:-VERSION_BYTES]) if rows else known.cursor
-            self._pieces[timeline.key] = _Pieces(known.state, piece.after, cursor)
+            self._installments[timeline.key] = _Installments(known.state, installment.after, cursor)
 
     def _write(
         self, timeline: Timeline, state: IncomingState, rows: list[_Row], receipts: bytes | None, *, is_last: bool
     ) -> None:
-        """Put rows straight in their places: they are invisible until the last piece gives the timeline its version."""
+        """Put rows straight in their places: they are invisible until the last installment gives the timeline its version."""
         _require_unused(timeline)
         if receipts is None:
             self._core.receipts.restore(timeline.key, state.request_ids, rows)
@@ -257,7 +257,7 @@ class Restores:
         self._core.meta_rows.save(timeline)  # this replica is no longer empty
         self._core.touch(timeline)
 
-    def _compare(self, timeline: Timeline, known: _Pieces, rows: list[_Row], *, is_last: bool) -> None:
+    def _compare(self, timeline: Timeline, known: _Installments, rows: list[_Row], *, is_last: bool) -> None:
         state = known.state
         same = (timeline.chosen, timeline.wiped, timeline.deleted_spans) == (
             state.version,

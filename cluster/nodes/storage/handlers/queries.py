@@ -9,7 +9,7 @@ from ....base.support.background_work import LONGEST_DELAY_S
 from ....errors import TimeTierError, Unavailable
 from ....infra.transports.base import Reply, resolve
 from ....model.keys import MIN_TIMESTAMP, item_key
-from ....model.messages import AskPieces, AskSame, AwaitTableChanges, Check, Message, WatchChanges
+from ....model.messages import AskExcerpts, AskSame, AwaitTableChanges, Check, Message, WatchChanges
 from ...cache.service import CacheService
 from ...replica.query_dispatch import QUERIES, ask
 from ...replica.query_dispatch import slices as slices_of
@@ -44,7 +44,7 @@ class QueryHandlers:
         self._steps.submit(ask, message, reply, is_query=True)
         return True
 
-    def check(self, message: Check | AskPieces, reply: Reply) -> bool:
+    def check(self, message: Check | AskExcerpts, reply: Reply) -> bool:
         if _is_client_read(message):
             self._note_request(self._node.now())
         self._steps.submit(ask, message, reply, is_query=True)
@@ -128,6 +128,6 @@ def is_client_request(timelines: list[bytes]) -> bool:
     return bool(timelines) and timelines[0][4:5] != b"\x00" and timelines[0][5:6] != b"_"
 
 
-def _is_client_read(message: Check | AskPieces) -> bool:
+def _is_client_read(message: Check | AskExcerpts) -> bool:
     """Return whether a client waits for a read. The sink reads no items of applications, only what was deleted."""
     return is_client_request(message.timelines) and message.bounds[:1] != [_NO_ITEM]

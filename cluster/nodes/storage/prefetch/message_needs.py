@@ -16,7 +16,7 @@ from ....model.messages import (
     FORWARD,
     POINT,
     Accepts,
-    AskPieces,
+    AskExcerpts,
     AskVersions,
     Check,
     Fetch,
@@ -62,7 +62,7 @@ def _check(replica: Replica, message: Check) -> Iterator[Need]:
     yield from _links(replica, message.timelines)
 
 
-def _pieces(replica: Replica, message: AskPieces) -> Iterator[Need]:
+def _excerpts(replica: Replica, message: AskExcerpts) -> Iterator[Need]:
     for key, bound in zip(message.timelines, message.bounds, strict=True):
         yield Need(key, Part.NEWEST, bound, count=1, meta=_meta(replica, key))
     yield from _links(replica, message.timelines)
@@ -111,7 +111,7 @@ def _batch(replica: Replica, batch: PeerBatch) -> Iterator[Need]:
 
 NEEDS: dict[type[Message], Callable[[Replica, Any], Iterable[Need]]] = {
     Check: _check,
-    AskPieces: _pieces,
+    AskExcerpts: _excerpts,
     AskVersions: _versions,
     Settle: lambda replica, message: _absent(replica, message.timelines),
     Write: _write,

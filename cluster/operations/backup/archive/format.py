@@ -1,7 +1,7 @@
 """Content of a backup. docs/internals/backup-format.md describes it for readers without TimeTier.
 
     URI/NAME/manifest.json            written last: without it the backup is incomplete, and does not count
-    URI/NAME/timelines-00001.arrow    a row for each timeline (or piece of one): version, request ids, receipts
+    URI/NAME/timelines-00001.arrow    a row for each timeline (or installment of one): version, request ids, receipts
     URI/NAME/items-00001.arrow        the items of these timelines in the storage tier, in the same order
     URI/NAME/cold-files.arrow         the cold files that the links name
     URI/NAME/groups-00001.arrow       positions of a consumer group, or records of erased owners

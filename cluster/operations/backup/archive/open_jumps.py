@@ -15,7 +15,7 @@ from ....nodes.replica.state.saved_receipts import decode_saved, encode_saved
 
 
 def with_jump(state: TimelineState) -> TimelineState:
-    """Return a state, or a piece of one, as it is once its last entry is applied."""
+    """Return a state, or an installment of one, as it is once its last entry is applied."""
     if not (version := state.jumps_to):
         return state
     number = state.version

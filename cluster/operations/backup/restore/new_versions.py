@@ -47,7 +47,7 @@ class OwnVersions:
         self._erasures = {row.id: decode_record(row.value).version for row in rows}
 
     def give(self, state: TimelineState) -> TimelineState:
-        """Return a piece of a state as it is to be restored."""
+        """Return an installment of a state as it is to be restored."""
         if is_system(state.timeline):
             tables = horizons_in(name[:-VERSION_BYTES] for name in state.row_keys)
             self._horizons.update((bucket_of(state.timeline), table) for table in tables)

@@ -276,7 +276,7 @@ class Salvage:
                             yield LostValue(table.decode(), owner_text(owner), split_item_key(key)[0])
 
     def _delete_broken(self, state: TimelineState) -> Iterator[TimelineState]:
-        """Add an entry with tombstones, each in the piece where it belongs: the heads may be in blocks."""
+        """Add an entry with tombstones, each in the installment where it belongs: the heads may be in blocks."""
         if (keys := self._broken.get(state.timeline)) is not None:  # the greatest first
             state.version, state.request_ids = state.version + 1, []
             _doubt(state)

@@ -112,7 +112,7 @@ class _Bucket:
     nbytes: int = 0
     is_large: bool = False
     files: dict[str, NamedFile] = field(default_factory=dict)
-    rows_of: dict[bytes, int] = field(default_factory=dict)  # of the last timeline, in earlier pieces
+    rows_of: dict[bytes, int] = field(default_factory=dict)  # of the last timeline, in earlier installments
 
 
 async def read_buckets(order: BackupOrder, subtask: BucketSubtask, context: TaskContext) -> BucketsRead:
@@ -216,8 +216,8 @@ class _BucketReader:
         bucket.states += states
         bucket.nbytes += size + _OBJECT_BYTES * (len(states) + rows + objects)
         if is_system(states[0].timeline):
-            pieces = [state for state in states if isinstance(state, TimelineState)]  # links are never reused
-            self._add_links(bucket, [link for piece in pieces for link in links_of(piece)])
+            installments = [state for state in states if isinstance(state, TimelineState)]  # links are never reused
+            self._add_links(bucket, [link for installment in installments for link in links_of(installment)])
         elif not is_parts_table(table_in(states[0].timeline)):
             self.report.most_items += rows
         return size

@@ -114,7 +114,7 @@ class CutDump:
             try:
                 return (yield from self._attempt(position, known))
             except _Failed:
-                if position.version < 0:  # else its next piece must be of the same state
+                if position.version < 0:  # else its next installment must be of the same state
                     self._ranked_to = b""
         raise CutLost(self._reason)
 
@@ -232,7 +232,8 @@ def _best_of(answers: Mapping[str, CutRanks], end: bytes) -> list[_Best]:
     for key in sorted({key for its in ranks.values() for key in its if key < end}):
         chosen, is_open, _ = top = max(its.get(key, _NO_ENTRY) for its in ranks.values())
         best = [node for node, its in ranks.items() if its.get(key) == top]
-        if is_open:  # values that were copied from another group share a ballot, so all pieces come from one replica
+        # values that were copied from another group share a ballot, so all installments come from one replica
+        if is_open:
             best = [node for node in best if (node, key) in sure] or best[:1]
         found.append(_Best(key, chosen + is_open, best, is_open and (best[0], key) not in sure))
     return found

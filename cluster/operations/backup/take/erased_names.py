@@ -64,8 +64,8 @@ class NameFilter:
         self._erased = erased
         self._links: dict[bytes, list[Link]] = {}  # by table, without the owners of whom they have no rows
         self._left_out: set[bytes] = set()  # timelines
-        self._held: list[_State] = []  # the pieces of a timeline that have had only receipts so far
-        self._last_kept = b""  # its further pieces are kept too
+        self._held: list[_State] = []  # the installments of a timeline that have had only receipts so far
+        self._last_kept = b""  # its further installments are kept too
 
     def take(self, state: _State) -> list[_State]:
         if not self._erased:
@@ -77,8 +77,8 @@ class NameFilter:
         if is_parts_table(table):  # no item refers to them
             return [] if main_timeline(state.timeline) in self._left_out else [state]
         if not self._is_erased(state, table, owner):
-            pieces, self._held, self._last_kept = [*self._held, state], [], state.timeline
-            return pieces
+            installments, self._held, self._last_kept = [*self._held, state], [], state.timeline
+            return installments
         if isinstance(state, TimelineState) and state.more:
             self._held.append(state)
         else:

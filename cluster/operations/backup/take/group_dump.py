@@ -96,12 +96,12 @@ class GroupsWriter:
         """Yield the items of an internal timeline, oldest first. Those from the key `first` on go before the rest."""
         dump = self._dump_of(timeline)
         is_first = True
-        async for state in self._pieces(dump, DumpPosition(timeline)):
+        async for state in self._installments(dump, DumpPosition(timeline)):
             if first and is_first:
                 is_first = False
-                last = self._pieces(dump, DumpPosition(timeline, state.version, first)) if state.more else None
-                for piece in [state] if last is None else [piece async for piece in last]:
-                    for item in _items_in(piece, first, b""):
+                last = self._installments(dump, DumpPosition(timeline, state.version, first)) if state.more else None
+                for installment in [state] if last is None else [installment async for installment in last]:
+                    for item in _items_in(installment, first, b""):
                         yield item
             for item in _items_in(state, b"", first):
                 yield item
@@ -114,8 +114,8 @@ class GroupsWriter:
         cut = next(one for one in self.cut.values() if one.buckets[bucket])
         return CutDump(self.view, cut, calls, only=[timeline])
 
-    async def _pieces(self, dump: LoneDump | CutDump, start: DumpPosition) -> AsyncIterator[TimelineState]:
-        """Yield the pieces of the timeline at `start`."""
+    async def _installments(self, dump: LoneDump | CutDump, start: DumpPosition) -> AsyncIterator[TimelineState]:
+        """Yield the installments of the timeline at `start`."""
         place: DumpPosition | None = start
         while place is not None and place.cursor == start.cursor:
             states, place = await drive(dump.page(place), self.transport)

@@ -18,14 +18,14 @@ from ....nodes.replica.state.rows import VERSION_BYTES, decode_row
 
 
 class WaitingParts:
-    """Takes the pieces of timelines in their order."""
+    """Takes the installments of timelines in their order."""
 
     def __init__(self) -> None:
         self._timeline = b""
         self._keys: set[bytes] = set()  # of its parts that wait
 
     def left_out(self, state: TimelineState) -> TimelineState:
-        """Return a piece without the parts that wait."""
+        """Return an installment without the parts that wait."""
         if not is_parts_table(table_in(state.timeline)):
             return state
         if state.timeline != self._timeline:

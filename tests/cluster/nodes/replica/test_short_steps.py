@@ -10,7 +10,7 @@ from timetier.cluster.model.keys import priority, timestamp_floor
 from timetier.cluster.model.messages import OK, Fetch, State
 from timetier.cluster.model.timelines.deleted_spans import DeletedSpan
 from timetier.cluster.nodes.replica.paxos import catch_up
-from timetier.cluster.nodes.replica.queries.dumps import _Piece
+from timetier.cluster.nodes.replica.queries.dumps import _Installment
 from timetier.cluster.nodes.replica.queries.slices import in_one_slice
 from timetier.cluster.nodes.replica.queries.visible_rows import VisibleRows
 from timetier.cluster.nodes.replica.state.rows import rows_prefix
@@ -67,8 +67,8 @@ def test_a_tail_of_many_items_is_trimmed_in_parts(monkeypatch: pytest.MonkeyPatc
     assert len(rows) == (50 + timeline.chosen - timeline.floor) * ITEMS, "one row of each item, and those of the tail"
 
 
-def test_a_state_whose_rows_are_hidden_is_sent_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(catch_up, "ROWS_PER_PIECE", 100)
+def test_a_state_whose_rows_are_hidden_is_sent_in_installments(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(catch_up, "ROWS_PER_INSTALLMENT", 100)
     group = filled(30)
     replica, engine = group.replica(FIRST), engine_of(group)
     timeline = replica.core.timelines.of(ALICE)
@@ -78,21 +78,21 @@ def test_a_state_whose_rows_are_hidden_is_sent_in_pieces(monkeypatch: pytest.Mon
         before = engine.rows_read
         replica.catch_up.on_fetch(timeline, SECOND, fetch)
         assert engine.rows_read - before < 150
-        piece = replica.core.outbox.messages.pop()[2]
-        assert isinstance(piece, State)
-        sent += len(piece.rows)
-        if not piece.next:
+        installment = replica.core.outbox.messages.pop()[2]
+        assert isinstance(installment, State)
+        sent += len(installment.rows)
+        if not installment.next:
             break
-        fetch = Fetch(ALICE, 0, piece.next, piece.version)
+        fetch = Fetch(ALICE, 0, installment.next, installment.version)
     assert sent == ITEMS
 
 
-def test_a_piece_of_a_dump_that_may_not_be_interrupted_ends_at_its_limit() -> None:
+def test_an_installment_of_a_dump_that_may_not_be_interrupted_ends_at_its_limit() -> None:
     group = filled(30)
     replica, engine = group.replica(FIRST), engine_of(group)
-    piece, before = _Piece(replica.core, VisibleRows(replica.core), ALICE, -1, b"", 2_000), engine.rows_read
-    assert in_one_slice(piece._read(whole=True))
-    assert piece.next_row
+    installment, before = _Installment(replica.core, VisibleRows(replica.core), ALICE, -1, b"", 2_000), engine.rows_read
+    assert in_one_slice(installment._read(whole=True))
+    assert installment.next_row
     assert engine.rows_read - before < 200
 
 

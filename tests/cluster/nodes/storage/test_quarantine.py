@@ -541,7 +541,7 @@ QUESTIONS: dict[str, tuple[Any, str, Callable[[OpenTiers], Message]]] = {
     "overlay": (overlays._Windows, "span", lambda _: AskOverlay(b"t", pack_u32([BUCKET]), b"", 1 << 20)),
     "items": (table_items.TableItems, "_read", lambda _: AskItems([BAD], {}, b"", b"\xff", 1 << 20)),
     "digests": (digests._Digest, "_rule_of_links", lambda _: AskDigests(0, b"")),
-    "dump": (dumps._Piece, "read", lambda _: Dump(bytes(4), 1 << 20)),
+    "dump": (dumps._Installment, "read", lambda _: Dump(bytes(4), 1 << 20)),
     "owners": (owners, "_counted_facts", lambda _: AskOwners(b"t", b"", b"", b"", 10, ALL)),
     "ages": (ages._Rows, "_state_of", lambda _: AskAges(b"t", pack_u32([BUCKET]), b"", pack_i64([0]))),
     "explain": (timeline_inspector, "_open", lambda _: AskTimeline(BAD, 1)),

@@ -1,4 +1,4 @@
-"""What a backup leaves out of erased owners: timelines in several pieces, and their entries in links."""
+"""What a backup leaves out of erased owners: timelines in several installments, and their entries in links."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ERASED = {b"t": {record_id("t", b"erin"): 7}}
 TIMELINE = timeline_key(b"t", b"erin", 64)
 
 
-def piece(*, more: bool, rows: int = 0, timeline: bytes = TIMELINE) -> TimelineState:
+def installment(*, more: bool, rows: int = 0, timeline: bytes = TIMELINE) -> TimelineState:
     return TimelineState(timeline, 7, 6, [], 0, more, [b"key"] * rows, [b"row"] * rows, receipts=b"" if rows else b"r")
 
 
@@ -25,9 +25,10 @@ def kept(*states: TimelineState) -> list[object]:
 
 
 def test_a_timeline_is_left_out_whole_or_kept_whole() -> None:
-    receipts, parts = piece(more=True), piece(more=False, rows=1, timeline=parts_timeline(TIMELINE))
-    assert kept(receipts, piece(more=False), parts) == []
-    with_a_row = [receipts, piece(more=True, rows=1), piece(more=False), parts]  # its version was given twice
+    receipts, parts = installment(more=True), installment(more=False, rows=1, timeline=parts_timeline(TIMELINE))
+    assert kept(receipts, installment(more=False), parts) == []
+    # its version was given twice
+    with_a_row = [receipts, installment(more=True, rows=1), installment(more=False), parts]
     assert kept(*with_a_row) == with_a_row
 
 

@@ -108,8 +108,8 @@ def test_a_receiver_that_goes_away_holds_the_log_up_only_so_long() -> None:
     group.run_until(lambda: group.votes(THIRD))
     group.replica(THIRD).note_behind(group.now, FIRST, ALICE, 2 * ITEMS)
     group.pump(THIRD)
-    pieces = group.replica(FIRST).core.counters.totals
-    group.run_until(lambda: pieces.get("state_pieces_sent", 0) >= 2)
+    installments = group.replica(FIRST).core.counters.totals
+    group.run_until(lambda: installments.get("state_pieces_sent", 0) >= 2)
     group.crash(THIRD)
     longest = 0
     for _ in range((TRANSFER_TAILS + 4) * SETTINGS.log_keep_entries):
@@ -169,7 +169,7 @@ def test_a_large_timeline_is_repaired_also_while_it_is_written(writing: bool) ->
 
 
 def test_a_state_leaves_nothing_of_an_entry_that_was_not_chosen() -> None:
-    for transfer_bytes in (200, 1 << 20):  # staged, and in one piece
+    for transfer_bytes in (200, 1 << 20):  # staged, and in one installment
         replace_an_open_entry(BusyGroup(1, replace(SETTINGS, transfer_bytes=transfer_bytes)))
 
 

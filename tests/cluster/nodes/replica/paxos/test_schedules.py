@@ -220,7 +220,7 @@ def test_a_state_that_waited_for_links_never_takes_a_timeline_back() -> None:
     assert len(group.shown(THIRD)) == 20
 
 
-def test_pieces_of_a_state_that_come_twice_or_out_of_order_leave_no_gap() -> None:
+def test_installments_of_a_state_that_come_twice_or_out_of_order_leave_no_gap() -> None:
     group = ScriptedGroup(2, ReplicaSettings(request_id_entries=8, log_keep_entries=8, transfer_bytes=300))
     group.crash(THIRD)
     group.put_many(FIRST, 1, 40, value=b"x" * 50)
@@ -229,21 +229,21 @@ def test_pieces_of_a_state_that_come_twice_or_out_of_order_leave_no_gap() -> Non
     group.holds = lambda _s, target, message: target == THIRD and isinstance(message, State)
     group.replica(THIRD).note_behind(group.now, FIRST, ALICE, 40)
     group.pump(THIRD)
-    pieces: list[State] = []
-    while not pieces or pieces[-1].next:
+    installments: list[State] = []
+    while not installments or installments[-1].next:
         group.run_until(lambda: bool(group.held))
         ((source, _, batch),) = group.held
         group.held.clear()
-        (piece,) = batch.messages
-        assert isinstance(piece, State)
-        pieces.append(piece)
-        if piece.next:
-            group.inject(source, THIRD, piece)
-    assert len(pieces) >= 3
-    group.run(2.0)  # before that, a first piece does not end the transfer in progress
-    group.inject(FIRST, THIRD, pieces[0])  # a second question was asked when the answer was late
-    group.inject(FIRST, THIRD, pieces[-1])
-    group.inject(FIRST, THIRD, pieces[-2])
+        (installment,) = batch.messages
+        assert isinstance(installment, State)
+        installments.append(installment)
+        if installment.next:
+            group.inject(source, THIRD, installment)
+    assert len(installments) >= 3
+    group.run(2.0)  # before that, a first installment does not end the transfer in progress
+    group.inject(FIRST, THIRD, installments[0])  # a second question was asked when the answer was late
+    group.inject(FIRST, THIRD, installments[-1])
+    group.inject(FIRST, THIRD, installments[-2])
     assert group.chosen(THIRD) == 0
     group.held.clear()
     group.release()
@@ -262,13 +262,13 @@ def test_a_sender_that_forgot_in_a_crash_what_was_chosen_sends_no_unchosen_rows(
     replica.core.timelines.of(ALICE).floor = 3  # as after a state transfer
     group.inject(SECOND, FIRST, Fetch(ALICE, 1, item_key(1), 9))
     group.run_until(lambda: bool(group.held))
-    (piece,) = group.held[0][2].messages
-    assert isinstance(piece, State)
-    assert (piece.version, piece.cursor, len(piece.rows)) == (3, b"", 3)
+    (installment,) = group.held[0][2].messages
+    assert isinstance(installment, State)
+    assert (installment.version, installment.cursor, len(installment.rows)) == (3, b"", 3)
 
 
 @pytest.mark.parametrize("wipe", [True, False])
-def test_a_state_in_pieces_is_of_one_version_though_the_sender_goes_on(wipe: bool) -> None:
+def test_a_state_in_installments_is_of_one_version_though_the_sender_goes_on(wipe: bool) -> None:
     """Later entries wipe, or supersede and trim, rows of the version that is being sent."""
     group = ScriptedGroup(20, ReplicaSettings(request_id_entries=8, log_keep_entries=8, transfer_bytes=300))
     group.crash(THIRD)
@@ -279,7 +279,7 @@ def test_a_state_in_pieces_is_of_one_version_though_the_sender_goes_on(wipe: boo
     group.replica(THIRD).note_behind(group.now, FIRST, ALICE, 40)
     group.pump(THIRD)
     group.run_until(lambda: any(isinstance(batch.messages[0], State) for _, _, batch in group.held))
-    pieces = [held for held in group.held if isinstance(held[2].messages[0], State)]
+    installments = [held for held in group.held if isinstance(held[2].messages[0], State)]
     group.held.clear()
     if wipe:
         message = write_message(ALICE, rid(41), [(0, b"", b""), (50, b"", b"y")], kinds=bytes((WIPE, PUT)), seen=40)
@@ -291,7 +291,7 @@ def test_a_state_in_pieces_is_of_one_version_though_the_sender_goes_on(wipe: boo
             assert group.put(FIRST, ALICE, rid(entry), items, seen=entry - 1) == (OK, entry)
     group.held.clear()
     group.release()
-    source, target, batch = pieces[0]
+    source, target, batch = installments[0]
     group.inject(source, target, *batch.messages)
     last = 41 if wipe else 60
     while group.chosen(THIRD) < last:

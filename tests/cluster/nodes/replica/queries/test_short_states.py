@@ -102,13 +102,13 @@ def dump_all(
 
 def count_singles(monkeypatch: pytest.MonkeyPatch) -> set[bytes]:
     """Return the timelines that are read one by one from here on."""
-    singles, read = set[bytes](), dumps._Piece.read
+    singles, read = set[bytes](), dumps._Installment.read
 
-    def counted(piece: dumps._Piece) -> Slices[None]:
-        singles.add(piece._key)
-        return read(piece)
+    def counted(installment: dumps._Installment) -> Slices[None]:
+        singles.add(installment._key)
+        return read(installment)
 
-    monkeypatch.setattr(dumps._Piece, "read", counted)
+    monkeypatch.setattr(dumps._Installment, "read", counted)
     return singles
 
 

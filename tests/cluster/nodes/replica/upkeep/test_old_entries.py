@@ -503,8 +503,8 @@ def test_a_link_that_is_being_read_does_not_outlive_its_tombstone() -> None:
     system = replica.core.timelines.of(SYSTEM)
     pinned = PinnedTimeline(replica.core, system, system, system.chosen)
     replica.catch_up.on_fetch(system, SECOND, Fetch(SYSTEM, 0))
-    piece = replica.core.outbox.messages.pop()[2]
-    assert isinstance(piece, State) and [version_of(name) for name in piece.row_keys] == [1, 3]
+    installment = replica.core.outbox.messages.pop()[2]
+    assert isinstance(installment, State) and [version_of(name) for name in installment.row_keys] == [1, 3]
     work(group, 3 * KEEP_S)
     assert kinds_of(group, FIRST, SYSTEM) == "MR" and not pinned.holds()
 
@@ -602,14 +602,14 @@ def test_a_folder_of_an_earlier_format_is_swept_once_over_restarts() -> None:
     assert not group.replica(FIRST).run_maintenance(group.now)
 
 
-# ---- states of many pieces
+# ---- states of many installments
 
-SMALL_PIECES = replace(SETTINGS, transfer_bytes=1_000)
+SMALL_INSTALLMENTS = replace(SETTINGS, transfer_bytes=1_000)
 
 
 def with_a_large_timeline() -> ScriptedGroup:
     """Return a group whose third replica is cut off at version 1."""
-    group = ScriptedGroup(1, SMALL_PIECES)
+    group = ScriptedGroup(1, SMALL_INSTALLMENTS)
     assert group.put(FIRST, ALICE, rid(1), [(at, b"", bytes(50)) for at in range(0, 400, 2)]) == (OK, 1)
     group.run(0.2)
     group.cut_off(THIRD)
@@ -632,7 +632,7 @@ def test_a_large_timeline_catches_up_without_the_log(seed: int) -> None:
 
 
 def test_many_links_catch_up_without_the_log() -> None:
-    group = ScriptedGroup(1, SMALL_PIECES)
+    group = ScriptedGroup(1, SMALL_INSTALLMENTS)
     links = [link_of(0, window=(100 * at, 100 * at + 100)) for at in range(40)]
     for version, link in enumerate(links):
         commit(group, FIRST, link, 100 + version, version)

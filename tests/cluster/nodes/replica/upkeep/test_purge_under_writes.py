@@ -109,7 +109,7 @@ def test_a_purge_ends_while_a_timeline_is_cleared_again_and_again() -> None:
 
 
 def test_a_purge_ends_while_states_arrive_and_they_bring_no_replaced_value() -> None:
-    for transfer_bytes in (1 << 20, 1):  # in one piece, and with a piece for each row
+    for transfer_bytes in (1 << 20, 1):  # in one installment, and with an installment for each row
         group = BusyGroup(replace(SETTINGS, transfer_bytes=transfer_bytes))
         group.rewrite(b"secret")
         group.rewrite(b"new")

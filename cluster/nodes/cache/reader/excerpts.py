@@ -1,7 +1,7 @@
-"""Reads pieces of many timelines for a feed: one message to each replica, which merges its share (*pure*).
+"""Reads excerpts of many timelines for a feed: one message to each replica, which merges its share (*pure*).
 
-**Nothing here is revalidated.** A piece is a page that is complete at some chosen version, like one from the disk
-cache. Most have no items: such a *head* only says below which key its timeline begins. The caller has newest pieces
+**Nothing here is revalidated.** An excerpt is a page that is complete at some chosen version, like one from the disk
+cache. Most have no items: such a *head* only says below which key its timeline begins. The caller has newest excerpts
 revalidated, and takes a further one only if it has the version and the horizon of a revalidated page. Whatever goes
 wrong makes a miss.
 """
@@ -17,7 +17,7 @@ from ....base.support.majority import majority_of
 from ....infra.scripting.effects import Call, CallFailed, Script
 from ....infra.scripting.health.suspicion import Suspicion
 from ....model.keys import bucket_of, timeline_digest
-from ....model.messages import AskPieces, AskVersions, Message, Pieces, unpack_i64, unpack_u32
+from ....model.messages import AskExcerpts, AskVersions, Excerpts, Message, unpack_i64, unpack_u32
 from ..pages.heads import head_of
 from ..pages.labels import MAX_REPLICAS, pack_label
 from ..pages.page import CachedPage, TimelineRows
@@ -27,10 +27,10 @@ from .round_planner import RoundPlanner
 _TIMESTAMP_BYTES = 8
 
 Place = tuple[bytes, bytes]
-"""A timeline, and the key below which its piece lies; b"" for its newest."""
+"""A timeline, and the key below which its excerpt lies; b"" for its newest."""
 
 
-class PieceQuery(NamedTuple):
+class ExcerptQuery(NamedTuple):
     """The newest `limit` items of all `places` together, from the key `stop` on."""
 
     places: list[Place]
@@ -42,17 +42,17 @@ class _Answer(NamedTuple):
     """The valid response of a `node` to a `request`."""
 
     node: str
-    request: AskPieces
-    pieces: Pieces
+    request: AskExcerpts
+    excerpts: Excerpts
 
 
 def ends_at_blocks(page: CachedPage) -> bool:
-    """Return whether no piece can extend a page, since blocks come next: see `Pieces`."""
+    """Return whether no excerpt can extend a page, since blocks come next: see `Excerpts`."""
     return len(page.low) == _TIMESTAMP_BYTES
 
 
-class PieceReader:
-    """Reads pieces of the timelines of one storage group."""
+class ExcerptReader:
+    """Reads excerpts of the timelines of one storage group."""
 
     def __init__(self, planner: RoundPlanner, suspicion: Suspicion, timeouts: ReadTimeouts, counters: Counters) -> None:
         self._planner = planner
@@ -60,8 +60,8 @@ class PieceReader:
         self._timeouts = timeouts
         self._counters = counters
 
-    def read(self, query: PieceQuery, left_s: float, *, will_stay: bool) -> Script[dict[Place, CachedPage]]:
-        """Return the pieces that were found.
+    def read(self, query: ExcerptQuery, left_s: float, *, will_stay: bool) -> Script[dict[Place, CachedPage]]:
+        """Return the excerpts that were found.
 
         Newest ones have labels, and the replicas are ready for their revalidation.
 
@@ -78,15 +78,15 @@ class PieceReader:
         answers = [answer for answer in map(self._answer_of, calls, requests.values(), replies) if answer is not None]
         found: dict[Place, CachedPage] = {}
         for answer in answers:
-            found |= _pages_of(answer.request, answer.pieces)
+            found |= _pages_of(answer.request, answer.excerpts)
         self._label(found, zip(timelines, [priority for priority, _ in orders], strict=True), answers)
         return found
 
-    def _requests(self, query: PieceQuery, orders: list[list[str]], *, will_stay: bool) -> dict[str, AskPieces]:
-        """Ask the first replica of each timeline for its piece. The next ones will be asked about a newest one."""
+    def _requests(self, query: ExcerptQuery, orders: list[list[str]], *, will_stay: bool) -> dict[str, AskExcerpts]:
+        """Ask the first replica of each timeline for its excerpt. The next ones will be asked about a newest one."""
         replicas = self._planner.routing.topology.storage_replicas
         voters = replicas if will_stay and not self._suspicion.remembers else majority_of(replicas)
-        requests: defaultdict[str, AskPieces] = defaultdict(lambda: AskPieces([], [], query.stop, query.limit, []))
+        requests: defaultdict[str, AskExcerpts] = defaultdict(lambda: AskExcerpts([], [], query.stop, query.limit, []))
         for (timeline, bound), order in zip(query.places, orders, strict=True):
             request = requests[order[0]]
             request.timelines.append(timeline)
@@ -96,9 +96,9 @@ class PieceReader:
                     requests[node].others.append(timeline)
         return requests
 
-    def _answer_of(self, call: Call, request: AskPieces, reply: Message | CallFailed) -> _Answer | None:
+    def _answer_of(self, call: Call, request: AskExcerpts, reply: Message | CallFailed) -> _Answer | None:
         """Return a valid response, or record the failure of its node."""
-        if isinstance(reply, Pieces):
+        if isinstance(reply, Excerpts):
             if _fits(reply, request):
                 return _Answer(call.node, request, reply)
             self._counters.add("bad_answers")
@@ -110,8 +110,11 @@ class PieceReader:
     def _label(
         self, found: dict[Place, CachedPage], priorities: Iterable[tuple[bytes, int]], answers: list[_Answer]
     ) -> None:
-        """Give newest pieces their labels. A horizon hash that all have reported counts for any replica: see `Same`."""
-        reported = {answer.pieces.horizon_hash for answer in answers}
+        """Give newest excerpts their labels.
+
+        A horizon hash that all have reported counts for any replica: see `Same`.
+        """
+        reported = {answer.excerpts.horizon_hash for answer in answers}
         common = (*reported,) * MAX_REPLICAS
         differing = self._horizon_hashes(found, answers) if len(reported) > 1 else None
         seed = self._planner.routing.topology.digest_seed
@@ -121,21 +124,21 @@ class PieceReader:
                 page.label = pack_label(timeline_digest(timeline, seed), page.version, *hashes, priority)
 
     def _horizon_hashes(self, found: dict[Place, CachedPage], answers: list[_Answer]) -> dict[bytes, list[int]]:
-        """Return for each newest piece the hashes of the replicas that have reported its horizon, 0 for the others."""
+        """Return for each newest excerpt the hashes of the replicas that have reported its horizon, 0 for the others."""
         routing = self._planner.routing
         hashes: defaultdict[bytes, list[int]] = defaultdict(lambda: [0] * MAX_REPLICAS)
-        for node, request, pieces in answers:
-            columns = request.timelines + request.others, unpack_i64(pieces.chosen), unpack_i64(pieces.horizons)
+        for node, request, excerpts in answers:
+            columns = request.timelines + request.others, unpack_i64(excerpts.chosen), unpack_i64(excerpts.horizons)
             for timeline, chosen, horizon in zip(*columns, strict=True):
                 page = found.get((timeline, b""))
                 if page is not None and chosen >= 0 and horizon == page.horizon:
                     nodes = routing.storage_nodes(routing.storage_group_of(bucket_of(timeline)))
                     if node in nodes:  # else the bucket has just moved
-                        hashes[timeline][nodes.index(node)] = pieces.horizon_hash
+                        hashes[timeline][nodes.index(node)] = excerpts.horizon_hash
         return hashes
 
 
-def _fits(answer: Pieces, request: AskPieces) -> bool:
+def _fits(answer: Excerpts, request: AskExcerpts) -> bool:
     """Return whether the columns of a response are as long as they have to be."""
     count, items = len(request.timelines), len(answer.keys)
     return (
@@ -149,8 +152,8 @@ def _fits(answer: Pieces, request: AskPieces) -> bool:
     )
 
 
-def _pages_of(request: AskPieces, answer: Pieces) -> dict[Place, CachedPage]:
-    """Return the pieces of a response. Only one below which blocks begin may have an empty range."""
+def _pages_of(request: AskExcerpts, answer: Excerpts) -> dict[Place, CachedPage]:
+    """Return the excerpts of a response. Only one below which blocks begin may have an empty range."""
     pages: dict[Place, CachedPage] = {}
     places = list(zip(request.timelines, request.bounds, strict=True))
     facts = zip(places, answer.lows, unpack_i64(answer.chosen), unpack_i64(answer.horizons), strict=False)

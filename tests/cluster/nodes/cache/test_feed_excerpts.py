@@ -1,4 +1,4 @@
-"""Feeds from the heads and pieces of real replicas, compared with a model while timelines change, sink and expire."""
+"""Feeds from the heads and excerpts of real replicas, compared with a model while timelines change, sink and expire."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from support import virtual_time
 from support.client_settings import client_settings
 from timetier.cluster.api.client.store import AsyncStore
 from timetier.cluster.model.keys import priority, timeline_key
-from timetier.cluster.model.messages import AskPieces, Message
+from timetier.cluster.model.messages import AskExcerpts, Message
 
 OWNERS = [f"author {number:02}" for number in range(40)]
 NEWEST = NOW_US - POLICY.retention + 400 * DAY_US
@@ -203,7 +203,7 @@ def test_the_head_of_a_replica_that_lags_is_not_believed(tmp_path: Path) -> None
 
 
 @pytest.mark.medium
-def test_a_piece_of_a_later_version_is_not_joined_to_a_revalidated_page(tmp_path: Path) -> None:
+def test_an_excerpt_of_a_later_version_is_not_joined_to_a_revalidated_page(tmp_path: Path) -> None:
     async def main() -> None:
         async with ThreeTiers(tmp_path) as tiers:
             table, network, node = tiers.table, tiers.storage.network, first_replica(tiers, b"a")
@@ -213,7 +213,7 @@ def test_a_piece_of_a_later_version_is_not_joined_to_a_revalidated_page(tmp_path
             usual = network._handlers[node]
 
             async def write_first(message: Message) -> Message | None:
-                if isinstance(message, AskPieces):
+                if isinstance(message, AskExcerpts):
                     await table.put_many([("a", 1, b"new"), ("a", 2, b"new")])
                     await tiers.agree()
                 return await usual(message)

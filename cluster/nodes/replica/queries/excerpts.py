@@ -5,7 +5,7 @@ has nothing. A head is only an upper bound, so any row will do for it: a tombsto
 entry. It takes one seek, and all seeks share an iterator. Only the timelines with the newest heads are scanned.
 
 A row from before a wipe will not do. A head names its item, and may be written to a disk cache after the purge that
-has removed all such names. So a timeline gets no piece while such a row is in the way.
+has removed all such names. So a timeline gets no excerpt while such a row is in the way.
 
 Versions, links and visible rows are found by the functions of `reads.py`, so no rule is repeated here.
 """
@@ -18,10 +18,10 @@ from typing import NamedTuple
 from ....errors import InvalidRequest
 from ....model.keys import MIN_TIMESTAMP, timestamp_floor
 from ....model.messages import (
-    MAX_PIECES,
-    MAX_PIECES_BYTES,
-    AskPieces,
-    Pieces,
+    MAX_EXCERPTS,
+    MAX_EXCERPTS_BYTES,
+    AskExcerpts,
+    Excerpts,
     Versions,
     pack_i64,
     pack_u32,
@@ -47,19 +47,19 @@ class _Head(NamedTuple):
     blocks: TimelineBlocks
 
 
-def check_request(message: AskPieces) -> None:
+def check_request(message: AskExcerpts) -> None:
     """Raise InvalidRequest if a request is malformed."""
     keys = [message.stop, *message.bounds]
     if len(message.bounds) != len(message.timelines) or any(0 < len(key) < TIMESTAMP_BYTES for key in keys):
-        raise InvalidRequest("malformed AskPieces: a bound that is not an item key, or too few of them")
-    if message.limit < 1 or len(message.timelines) + len(message.others) > MAX_PIECES:
-        raise InvalidRequest(f"malformed AskPieces: pass a limit of 1 or more, and at most {MAX_PIECES} timelines")
+        raise InvalidRequest("malformed AskExcerpts: a bound that is not an item key, or too few of them")
+    if message.limit < 1 or len(message.timelines) + len(message.others) > MAX_EXCERPTS:
+        raise InvalidRequest(f"malformed AskExcerpts: pass a limit of 1 or more, and at most {MAX_EXCERPTS} timelines")
 
 
-class PiecesAnswer:
-    """A `Pieces` under construction, within one step. `after`: the engine batch that has to be durable for it."""
+class ExcerptsAnswer:
+    """An `Excerpts` under construction, within one step. `after`: the engine batch that has to be durable for it."""
 
-    def __init__(self, reads: Reads, request: AskPieces, versions: Versions) -> None:
+    def __init__(self, reads: Reads, request: AskExcerpts, versions: Versions) -> None:
         """`versions`: of the request's `timelines`, and then its `others`."""
         self.after = 0
         self._reads, self._core, self._request = reads, reads.core, request
@@ -70,10 +70,10 @@ class PiecesAnswer:
         self._lows = [b""] * len(request.timelines)
         self._counts: dict[int, int] = {}  # of the items, by timeline
         self._rows = CheckAnswer()
-        self._rows.size = RANGE_BYTES - MAX_PIECES_BYTES  # a scan ends when that reaches `RANGE_BYTES`
+        self._rows.size = RANGE_BYTES - MAX_EXCERPTS_BYTES  # a scan ends when that reaches `RANGE_BYTES`
         self._last_row = self._core.engine.reverse_seeker()
 
-    def read(self, now: float) -> Pieces:
+    def read(self, now: float) -> Excerpts:
         core, request, rows = self._core, self._request, self._rows
         served = [index for index in range(len(request.timelines)) if self._chosen[index] >= 0]
         core.timelines.load([request.timelines[index] for index in served])
@@ -84,7 +84,7 @@ class PiecesAnswer:
         facts = pack_i64(self._chosen), pack_i64(self._horizons), core.summaries.horizon_hash
         places, counts = pack_u32(list(self._counts)), pack_u32(list(self._counts.values()))
         versions, written = pack_i64(rows.versions), pack_i64(rows.written)
-        return Pieces(*facts, self._lows, places, counts, rows.keys, rows.values, versions, written)
+        return Excerpts(*facts, self._lows, places, counts, rows.keys, rows.values, versions, written)
 
     def _head(self, index: int, now: float) -> _Head | None:
         """Set the low of a timeline without any items. Return its head if it may have some to add."""

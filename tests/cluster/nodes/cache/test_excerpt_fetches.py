@@ -1,4 +1,4 @@
-"""How a cache node fetches the pieces of feeds: what feeds share, what it costs in memory, and when it does without."""
+"""How a cache node fetches the excerpts of feeds: what feeds share, what it costs in memory, and when it does without."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ from support.read_answers import travelled
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.model.keys import item_key
 from timetier.cluster.model.messages import (
-    MAX_PIECES,
-    AskPieces,
+    MAX_EXCERPTS,
+    AskExcerpts,
     Check,
+    Excerpts,
     FeedPart,
     Message,
-    Pieces,
     ReadFeed,
     unpack_u32,
 )
-from timetier.cluster.nodes.cache.piece_fetches import MAX_FETCHES
+from timetier.cluster.nodes.cache.excerpt_fetches import MAX_FETCHES
 
 OWNERS = [key_of(f"author {number}") for number in range(60)]
 
 
 class Node(ModelNode):
-    """Owner n has items at n, 100 + n and 200 + n. Responses with pieces wait while `may_answer` is clear."""
+    """Owner n has items at n, 100 + n and 200 + n. Responses with excerpts wait while `may_answer` is clear."""
 
     def __init__(self, owners: list[bytes] = OWNERS, value: bytes = b"v", **options: Any) -> None:
         super().__init__(**options)
@@ -44,7 +44,7 @@ class Node(ModelNode):
     def _holding(self, handle: Any) -> Any:
         async def hold(message: Message) -> Message:
             answer: Message = await handle(message)
-            if isinstance(answer, Pieces):
+            if isinstance(answer, Excerpts):
                 await self.may_answer.wait()
             return answer
 
@@ -56,14 +56,14 @@ class Node(ModelNode):
         return [item.timestamp for item in travelled(part).items]
 
     async def begin(self, owners: list[bytes] = OWNERS, **options: Any) -> asyncio.Task[list[int]]:
-        """Start a feed whose pieces are held."""
+        """Start a feed whose excerpts are held."""
         self.may_answer.clear()
         task = asyncio.create_task(self.times(owners, **options))
         await asyncio.sleep(0.001)
         return task
 
     def fetched(self) -> list[bytes]:
-        return sorted(timeline for request in self.sent(AskPieces) for timeline in request.timelines)
+        return sorted(timeline for request in self.sent(AskExcerpts) for timeline in request.timelines)
 
     def gauge(self, name: str) -> float:
         return self.service.status()["counters"][name]
@@ -74,7 +74,7 @@ def test_a_first_feed_takes_one_request_to_each_replica_although_their_horizon_h
         node = Node()
         assert len({node.world._horizon_hash(replica) for replica in node.world.replicas}) == 3
         assert await node.times() == [259, 258, 257]
-        assert len(node.sent(AskPieces)) == 3 and not node.sent(Check)
+        assert len(node.sent(AskExcerpts)) == 3 and not node.sent(Check)
         assert (node.gauge("hits"), node.gauge("misses")) == (0, len(OWNERS))
         await node.service.stop()
 
@@ -109,18 +109,18 @@ def test_fetches_are_bounded_in_number_and_in_size() -> None:
         assert len(node.fetched()) == MAX_FETCHES and node.gauge("queue") == len(OWNERS)
         node.may_answer.set()
         assert await asyncio.gather(*feeds) == [[200 + number] for number in range(len(OWNERS))]
-        many = [key_of(f"other {number}") for number in range(MAX_PIECES + 1)]
+        many = [key_of(f"other {number}") for number in range(MAX_EXCERPTS + 1)]
         for owner in many:
             node.world.log(owner)
         assert await node.times([*many, OWNERS[0]]) == [200, 100, 0]
-        assert max(len(one.timelines) + len(one.others) for one in node.sent(AskPieces)) == MAX_PIECES
+        assert max(len(one.timelines) + len(one.others) for one in node.sent(AskExcerpts)) == MAX_EXCERPTS
         assert not node.sent(Check)
         await node.service.stop()
 
     virtual_time.run(main())
 
 
-def test_pieces_count_towards_the_limits_of_the_node() -> None:
+def test_excerpts_count_towards_the_limits_of_the_node() -> None:
     async def main() -> None:
         node = Node(value=bytes(10_000), max_queued_bytes=3 << 20, max_queued_requests=100)
         first = await node.begin(OWNERS[:30])
@@ -155,13 +155,13 @@ def test_a_replica_that_fails_delays_only_the_first_feed(fault: str) -> None:
         node.messages.clear()
         began = now()
         assert await node.times(OWNERS[30:]) == [259, 258, 257]
-        assert len(node.sent(AskPieces)) == 2 and not node.sent(Check) and now() - began < 0.01
+        assert len(node.sent(AskExcerpts)) == 2 and not node.sent(Check) and now() - began < 0.01
         await node.service.stop()
 
     virtual_time.run(main())
 
 
-def test_a_replica_that_takes_too_long_for_its_pieces_leaves_time_for_strong_reads() -> None:
+def test_a_replica_that_takes_too_long_for_its_excerpts_leaves_time_for_strong_reads() -> None:
     async def main() -> None:
         node = Node()
         node.may_answer.clear()
@@ -172,7 +172,7 @@ def test_a_replica_that_takes_too_long_for_its_pieces_leaves_time_for_strong_rea
     virtual_time.run(main())
 
 
-def test_a_feed_that_gets_no_pieces_does_not_fill_the_cache_with_long_pages() -> None:
+def test_a_feed_that_gets_no_excerpts_does_not_fill_the_cache_with_long_pages() -> None:
     async def main() -> None:
         node = Node(page_items=128)
         node.may_answer.clear()
@@ -188,13 +188,13 @@ def test_a_malformed_response_is_a_miss(column: str) -> None:
     async def main() -> None:
         node = Node()
         world: Any = node.world
-        whole = world._pieces
+        whole = world._excerpts
 
-        def cut(*arguments: Any) -> Pieces:
-            answer: Pieces = whole(*arguments)
+        def cut(*arguments: Any) -> Excerpts:
+            answer: Excerpts = whole(*arguments)
             return msgspec.structs.replace(answer, **{column: getattr(answer, column)[:-1]})
 
-        world._pieces = cut
+        world._excerpts = cut
         assert await node.times() == [259, 258, 257]
         assert node.gauge("bad_answers") == 3
         await node.service.stop()
@@ -202,7 +202,7 @@ def test_a_malformed_response_is_a_miss(column: str) -> None:
     virtual_time.run(main())
 
 
-def test_a_node_that_stops_fails_the_feeds_that_wait_for_pieces() -> None:
+def test_a_node_that_stops_fails_the_feeds_that_wait_for_excerpts() -> None:
     async def main() -> None:
         node = Node()
         feeds = [await node.begin([owner]) for owner in OWNERS[: MAX_FETCHES + 2]]

@@ -12,13 +12,13 @@ from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.model.keys import bucket_of, item_key, timestamp_floor
 from timetier.cluster.model.messages import (
     ERASE,
-    MAX_PIECES,
-    MAX_PIECES_BYTES,
+    MAX_EXCERPTS,
+    MAX_EXCERPTS_BYTES,
     OK,
     WIPE,
-    AskPieces,
+    AskExcerpts,
     AskSame,
-    Pieces,
+    Excerpts,
     Same,
     pack_i64,
     unpack_i64,
@@ -32,9 +32,9 @@ from timetier.cluster.nodes.replica.state.settings import ReplicaSettings
 BOB, CAROL = key_of("bob"), key_of("carol")
 
 
-def pieces(group: ReplicaGroup, replica: int, *timelines: bytes, limit: int = 10, bound: bytes = b"") -> Pieces:
-    answer = group.call(replica, AskPieces(list(timelines), [bound] * len(timelines), b"", limit, []))
-    assert isinstance(answer, Pieces)
+def excerpts(group: ReplicaGroup, replica: int, *timelines: bytes, limit: int = 10, bound: bytes = b"") -> Excerpts:
+    answer = group.call(replica, AskExcerpts(list(timelines), [bound] * len(timelines), b"", limit, []))
+    assert isinstance(answer, Excerpts)
     return answer
 
 
@@ -62,22 +62,22 @@ def test_only_the_newest_items_come_and_each_timeline_says_where_it_goes_on() ->
     put(group, ALICE, 1, 7, 9)
     put(group, BOB, 2, 8)
     put(group, CAROL, 3, 4)
-    found = pieces(group, SECOND, ALICE, BOB, CAROL, key_of("nobody"), limit=2)
+    found = excerpts(group, SECOND, ALICE, BOB, CAROL, key_of("nobody"), limit=2)
     assert (unpack_u32(found.places), unpack_u32(found.counts), found.keys) == ([0, 1], [1, 1], keys(9, 8))
     assert (found.lows, unpack_i64(found.chosen)) == ([above(7), above(2), above(4), b""], [1, 1, 1, 0])
-    found = pieces(group, SECOND, ALICE, BOB, CAROL, bound=item_key(4))
+    found = excerpts(group, SECOND, ALICE, BOB, CAROL, bound=item_key(4))
     assert (found.keys, found.lows) == (keys(3, 2, 1), [b""] * 3)
 
 
-def test_a_piece_has_no_row_of_an_open_entry() -> None:
+def test_an_excerpt_has_no_row_of_an_open_entry() -> None:
     group = ScriptedGroup(2)
     put(group, ALICE, 0)
     open_accept(group, SECOND, (0, group.replica(FIRST).core.boot_id), b"o")
-    found = pieces(group, SECOND, ALICE)
+    found = excerpts(group, SECOND, ALICE)
     assert (found.values, unpack_i64(found.chosen)) == ([b"v"], [1])
 
 
-def test_a_piece_has_no_item_of_a_deleted_span() -> None:
+def test_an_excerpt_has_no_item_of_a_deleted_span() -> None:
     group = ScriptedGroup(3)
     put(group, ALICE, 1, 2, 3, 4)
     replica: Any = group.replica(FIRST)
@@ -85,10 +85,10 @@ def test_a_piece_has_no_item_of_a_deleted_span() -> None:
     message = write_message(ALICE, rid(9), [(0, b"", b"")], seen=1, kinds=bytes((ERASE,)))
     message.keys = [span_key(item_key(2), item_key(4))]
     group.call(FIRST, message)
-    assert pieces(group, FIRST, ALICE).keys == keys(4, 1)
+    assert excerpts(group, FIRST, ALICE).keys == keys(4, 1)
 
 
-def test_no_piece_names_an_item_of_a_deleted_timeline() -> None:
+def test_no_excerpt_names_an_item_of_a_deleted_timeline() -> None:
     group = ScriptedGroup(3)
     put(group, ALICE, 1, 4)
     put(group, BOB, 9)
@@ -97,10 +97,10 @@ def test_no_piece_names_an_item_of_a_deleted_timeline() -> None:
     message = write_message(ALICE, rid(7), [(0, b"", b"")], seen=1, kinds=bytes((WIPE,)))
     message.keys = [b""]
     group.call(FIRST, message)
-    found = pieces(group, FIRST, ALICE, BOB, limit=1)
+    found = excerpts(group, FIRST, ALICE, BOB, limit=1)
     assert (unpack_i64(found.chosen), found.lows, found.keys) == ([-1, 1], [b"", b""], keys(9))
     assert group.put(FIRST, ALICE, rid(8), [(20, b"", b"v")], seen=2)[0] == OK
-    found = pieces(group, FIRST, ALICE, limit=1)
+    found = excerpts(group, FIRST, ALICE, limit=1)
     assert (unpack_i64(found.chosen), found.lows) == ([-1], [b""])
 
 
@@ -113,7 +113,7 @@ def test_the_head_of_a_timeline_with_an_open_entry_behind_its_meta_row_is_not_co
     group.cut_off(SECOND)
     group.run(0.01)
     core.timelines.evict(core.timelines.of(ALICE))
-    group.call(SECOND, AskPieces([], [], b"", 1, [ALICE]))
+    group.call(SECOND, AskExcerpts([], [], b"", 1, [ALICE]))
     assert not confirms(group, SECOND, ALICE, 1)
 
 
@@ -124,7 +124,7 @@ def test_the_other_timelines_can_be_confirmed_afterwards() -> None:
     core.timelines.evict(core.timelines.of(ALICE))
     core.versions.forget([ALICE])
     assert not confirms(group, SECOND, ALICE, 1)
-    group.call(SECOND, AskPieces([], [], b"", 1, [ALICE]))
+    group.call(SECOND, AskExcerpts([], [], b"", 1, [ALICE]))
     assert confirms(group, SECOND, ALICE, 1) and not core.timelines.holds(ALICE)
 
 
@@ -137,21 +137,21 @@ def test_a_damaged_meta_row_among_the_other_timelines_fails_only_its_own() -> No
     core.timelines.evict(core.timelines.of(ALICE))
     core.versions.forget([ALICE])
     core.engine.put(meta_key(ALICE), b"x")
-    found = group.call(SECOND, AskPieces([BOB], [b""], b"", 1, [ALICE]))
-    assert isinstance(found, Pieces) and (unpack_i64(found.chosen), found.keys) == ([1, -1], keys(2))
+    found = group.call(SECOND, AskExcerpts([BOB], [b""], b"", 1, [ALICE]))
+    assert isinstance(found, Excerpts) and (unpack_i64(found.chosen), found.keys) == ([1, -1], keys(2))
     assert core.quarantine.covers(ALICE)
 
 
-def test_a_piece_ends_where_blocks_begin() -> None:
+def test_an_excerpt_ends_where_blocks_begin() -> None:
     group = ReplicaGroup(6)
     put(group, ALICE, 5, 150)
     commit(group, FIRST, link_of(1), 2, 0)
     put(group, ALICE, 50)
-    found = pieces(group, FIRST, ALICE)
+    found = excerpts(group, FIRST, ALICE)
     assert (found.keys, found.lows) == (keys(150), [timestamp_floor(101)])
 
 
-def test_a_replica_that_is_behind_its_links_gives_no_piece() -> None:
+def test_a_replica_that_is_behind_its_links_gives_no_excerpt() -> None:
     group = ScriptedGroup(7)
     put(group, ALICE, 5, 150)
     group.holds = lambda _source, target, message: target == THIRD and repr(ALICE) in repr(message)
@@ -159,31 +159,31 @@ def test_a_replica_that_is_behind_its_links_gives_no_piece() -> None:
     commit(group, FIRST, link_of(2), 3, 0)
     group.run(0.1)
     assert group.chosen(THIRD) == 1
-    found = pieces(group, THIRD, ALICE, BOB)
+    found = excerpts(group, THIRD, ALICE, BOB)
     assert (unpack_i64(found.chosen), found.keys) == ([-1, 0], [])
 
 
-def test_a_piece_has_the_version_of_a_jump_once_that_is_chosen() -> None:
+def test_an_excerpt_has_the_version_of_a_jump_once_that_is_chosen() -> None:
     group = ReplicaGroup(8)
     put(group, ALICE, 1)
     group.replica(FIRST).core.bases = VersionBases({ALL_TABLES: LEAST_BASE})
     group.send(FIRST, write_message(ALICE, rid(2), [(2, b"", b"v")], seen=1))
     group.run_until(lambda: group.replica(SECOND).core.timelines.of(ALICE).record)
-    token = group.send(SECOND, AskPieces([ALICE], [b""], b"", 10, []))
+    token = group.send(SECOND, AskExcerpts([ALICE], [b""], b"", 10, []))
     group.run(0.1)
-    early, late = group.answers[token], pieces(group, SECOND, ALICE)
-    assert isinstance(early, Pieces)
+    early, late = group.answers[token], excerpts(group, SECOND, ALICE)
+    assert isinstance(early, Excerpts)
     assert (unpack_i64(early.chosen), early.keys) == ([1], keys(1))
     assert (unpack_i64(late.chosen), unpack_i64(late.versions)) == ([LEAST_BASE + 1], [LEAST_BASE + 1, 1])
     assert not confirms(group, SECOND, ALICE, 1)
 
 
-def test_pieces_wait_while_the_flush_of_their_rows_is_held() -> None:
+def test_excerpts_wait_while_the_flush_of_their_rows_is_held() -> None:
     group = ReplicaGroup(9)
     put(group, ALICE, 1)
     group.members[THIRD].sync_at = group.now + 1.0
     put(group, ALICE, 2)
-    token = group.send(THIRD, AskPieces([ALICE], [b""], b"", 10, []))
+    token = group.send(THIRD, AskExcerpts([ALICE], [b""], b"", 10, []))
     group.run(0.5)
     assert token not in group.answers
     group.run_until(lambda: token in group.answers)
@@ -191,31 +191,31 @@ def test_pieces_wait_while_the_flush_of_their_rows_is_held() -> None:
 
 def test_a_response_is_small_whatever_the_items_are() -> None:
     group = ReplicaGroup(10)
-    put(group, ALICE, 1, 2, 3, value=bytes(MAX_PIECES_BYTES // 3 + 1))
-    put(group, BOB, 4, value=bytes(MAX_PIECES_BYTES + 1))
-    found = pieces(group, FIRST, ALICE)
+    put(group, ALICE, 1, 2, 3, value=bytes(MAX_EXCERPTS_BYTES // 3 + 1))
+    put(group, BOB, 4, value=bytes(MAX_EXCERPTS_BYTES + 1))
+    found = excerpts(group, FIRST, ALICE)
     assert (found.keys, found.lows) == (keys(3, 2), [above(1)])
-    found = pieces(group, FIRST, ALICE, BOB)
+    found = excerpts(group, FIRST, ALICE, BOB)
     assert (found.keys, found.lows) == ([], [above(3), above(4)])
 
 
-def test_a_timeline_of_another_group_has_no_piece() -> None:
+def test_a_timeline_of_another_group_has_no_excerpt() -> None:
     group = ReplicaGroup(11, owned=[bucket_of(ALICE)])
     put(group, ALICE, 1)
-    assert unpack_i64(pieces(group, FIRST, BOB, ALICE).chosen) == [-1, 1]
+    assert unpack_i64(excerpts(group, FIRST, BOB, ALICE).chosen) == [-1, 1]
 
 
 @pytest.mark.parametrize(
     "message",
     [
-        AskPieces([ALICE], [], b"", 1, []),
-        AskPieces([ALICE], [b"short"], b"", 1, []),
-        AskPieces([ALICE], [b""], b"short", 1, []),
-        AskPieces([ALICE], [b""], b"", 0, []),
-        AskPieces([ALICE], [b""], b"", 1, [BOB] * MAX_PIECES),
-        AskPieces([ALICE[:-1]], [b""], b"", 1, []),
+        AskExcerpts([ALICE], [], b"", 1, []),
+        AskExcerpts([ALICE], [b"short"], b"", 1, []),
+        AskExcerpts([ALICE], [b""], b"short", 1, []),
+        AskExcerpts([ALICE], [b""], b"", 0, []),
+        AskExcerpts([ALICE], [b""], b"", 1, [BOB] * MAX_EXCERPTS),
+        AskExcerpts([ALICE[:-1]], [b""], b"", 1, []),
     ],
 )
-def test_a_malformed_request_is_refused(message: AskPieces) -> None:
+def test_a_malformed_request_is_refused(message: AskExcerpts) -> None:
     with pytest.raises(InvalidRequest):
         ReplicaGroup(12).send(FIRST, message)

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from .base import Message
 
-MAX_PIECES = 512  # timelines of a request, which a replica answers in one step
-MAX_PIECES_BYTES = 256 << 10  # of the items in a response; a `Check` reads larger ones
+MAX_EXCERPTS = 512  # timelines of a request, which a replica answers in one step
+MAX_EXCERPTS_BYTES = 256 << 10  # of the items in a response; a `Check` reads larger ones
 
 
-class AskPieces(Message):
+class AskExcerpts(Message, tag="AskPieces"):
     """Request for the newest `limit` hot items of all `timelines` together, and for where each timeline goes on.
 
-    `bounds`: for each timeline the key below which its piece lies (b"" = no bound). `stop`: no lower item is wanted.
-    `others`: timelines whose pieces come from another replica. An `AskSame` follows, which needs them in the version
+    `bounds`: for each timeline the key below which its excerpt lies (b"" = no bound). `stop`: no lower item is wanted.
+    `others`: timelines whose excerpts come from another replica. An `AskSame` follows, which needs them in the version
     cache.
     """
 
@@ -23,8 +23,8 @@ class AskPieces(Message):
     others: list[bytes]
 
 
-class Pieces(Message):
-    """Response to `AskPieces`: at version `chosen`, a timeline has just these items from its low up to its bound.
+class Excerpts(Message, tag="Pieces"):
+    """Response to `AskExcerpts`: at version `chosen`, a timeline has just these items from its low up to its bound.
 
     That holds for all tiers. It is no vote: the version may be outdated.
 

@@ -1,10 +1,10 @@
-"""Fetches pieces for the feeds of a cache node (`reader/pieces.py`), and puts them into its cache.
+"""Fetches excerpts for the feeds of a cache node (`reader/excerpts.py`), and puts them into its cache.
 
-A feed that needs a piece which is being fetched waits for that fetch. This is safe although the fetch is older than the
-feed, since a piece proves nothing: each feed has its pages revalidated afterwards.
+A feed that needs an excerpt which is being fetched waits for that fetch. This is safe although the fetch is older than
+the feed, since an excerpt proves nothing: each feed has its pages revalidated afterwards.
 
-Pieces count towards the node's limit of unsent responses, from their request until their feed is answered. A feed that
-gets none, for whatever reason, takes strong reads instead.
+Excerpts count towards the node's limit of unsent responses, from their request until their feed is answered. A feed
+that gets none, for whatever reason, takes strong reads instead.
 """
 
 from __future__ import annotations
@@ -17,26 +17,26 @@ from dataclasses import dataclass, field
 from ...base.support.shared_timer import SharedTimer
 from ...infra.scripting.drive import ScriptRun
 from ...infra.transports.base import Reply, Transport, still_wanted
-from ...model.messages import MAX_PIECES, MAX_PIECES_BYTES, Message
+from ...model.messages import MAX_EXCERPTS, MAX_EXCERPTS_BYTES, Message
 from .feeds import FeedRead
 from .pages.labels import MAX_REPLICAS
 from .pages.page import CachedPage
 from .pages.page_columns import NO_PAGE
 from .read_scheduler import ReadScheduler
-from .reader.pieces import PieceQuery, Place
+from .reader.excerpts import ExcerptQuery, Place
 from .reader.strong_reader import StrongReader
 
 _log = logging.getLogger(__name__)
 
 MAX_FETCHES = 16  # in progress; further ones wait
-_FETCH_BYTES = (MAX_REPLICAS + 1) * MAX_PIECES_BYTES  # the items of each replica, and the heads
+_FETCH_BYTES = (MAX_REPLICAS + 1) * MAX_EXCERPTS_BYTES  # the items of each replica, and the heads
 _SHARE_OF_TIME = 0.5  # of a feed's remaining time, so that strong reads can take over
 
 Found = dict[Place, CachedPage]
 
 
 class HoldingReply:
-    """The `Reply` of a feed, which ends the count of its pieces. `nbytes`: their size."""
+    """The `Reply` of a feed, which ends the count of its excerpts. `nbytes`: their size."""
 
     def __init__(self, reply: Reply, scheduler: ReadScheduler) -> None:
         self.nbytes = 0
@@ -64,11 +64,11 @@ class _Waiter:
 class _Fetch:
     """`waiters`: with the places that each wants of it."""
 
-    query: PieceQuery
+    query: ExcerptQuery
     waiters: dict[_Waiter, list[Place]] = field(default_factory=dict)
 
 
-class PieceFetches:
+class ExcerptFetches:
     """The fetches of one node. `waiting`: the number of timelines in the feeds that wait for any."""
 
     def __init__(
@@ -88,7 +88,7 @@ class PieceFetches:
     def is_allowed(self) -> bool:
         return not self._is_stopped
 
-    def next_query(self, feed: FeedRead) -> PieceQuery | None:
+    def next_query(self, feed: FeedRead) -> ExcerptQuery | None:
         """Keep what a feed has gained since its revalidation began. Return the query that extends its pages, if any."""
         reader, pages = self._reader, feed.lookup.pages
         if feed.fetched:
@@ -100,15 +100,15 @@ class PieceFetches:
                 reader.store(feed.timelines[index], pages[index], feed.began)
         while feed.longer:
             reader.cache_longer(*feed.longer.pop(), feed.began)
-        return feed.next_pieces() if self.is_allowed else None
+        return feed.next_excerpts() if self.is_allowed else None
 
-    def fetch(self, feed: FeedRead, query: PieceQuery, reply: Reply, then: Callable[[Reply], None]) -> None:
-        """Give a feed the pieces that are found. Then call `then`, with the reply to use from there on."""
+    def fetch(self, feed: FeedRead, query: ExcerptQuery, reply: Reply, then: Callable[[Reply], None]) -> None:
+        """Give a feed the excerpts that are found. Then call `then`, with the reply to use from there on."""
         waiter = _Waiter(feed, reply if isinstance(reply, HoldingReply) else HoldingReply(reply, self._scheduler), then)
         own: _Fetch | None = None
         for place in query.places:
             if (fetch := self._by_place.get(place)) is None:
-                if own is None or len(own.query.places) == MAX_PIECES:
+                if own is None or len(own.query.places) == MAX_EXCERPTS:
                     self._queue.append(own := _Fetch(query._replace(places=[])))
                 fetch = self._by_place[place] = own
                 own.query.places.append(place)
@@ -120,7 +120,7 @@ class PieceFetches:
         self._start_queued()
 
     def stop(self) -> None:
-        """Cancel all fetches. Their feeds go on without pieces."""
+        """Cancel all fetches. Their feeds go on without excerpts."""
         self._is_stopped = True
         running, self._running = self._running, {}
         for script, fetch in running.items():
@@ -146,7 +146,7 @@ class PieceFetches:
             self._is_starting = False
 
     def _start(self, fetch: _Fetch, left_s: float) -> None:
-        script = self._reader.pieces.read(fetch.query, left_s, will_stay=self._reader.cache.has_room)
+        script = self._reader.excerpts.read(fetch.query, left_s, will_stay=self._reader.cache.has_room)
         running = ScriptRun(script, self._transport, self._on_done, None, self._timer)
         self._running[running] = fetch
         running.start()
@@ -173,7 +173,7 @@ class PieceFetches:
             its = {place: found[place] for place in places if place in found}
             if self._scheduler.hold(nbytes := sum([page.nbytes for page in its.values()])):
                 waiter.reply.nbytes += nbytes
-                waiter.feed.take_pieces(its)
+                waiter.feed.take_excerpts(its)
             waiter.left -= 1
             if not waiter.left:
                 self.waiting -= len(waiter.feed.timelines)
