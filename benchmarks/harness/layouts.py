@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 _RENAMED = (  # what has done more than move into a layer: its name here, and there
+    (r"operations\.sink\.cohorts", "sink.turns"),
     (r"nodes\.cache\.read_batchers", "cache.read_lanes"),
     (r"infra\.scripting\.subtasks", "scripting.shares"),
     (r"infra\.transports(?!\.tls)", "carriers"),

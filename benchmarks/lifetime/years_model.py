@@ -36,11 +36,11 @@ from timetier.cluster.nodes.replica.state import rows
 from timetier.cluster.nodes.replica.state.trim_queue import SWEPT_KEY
 from timetier.cluster.nodes.storage.rocksdb.engine import RocksEngine
 from timetier.cluster.operations.sink import plan
+from timetier.cluster.operations.sink.cohorts import Cadence
 from timetier.cluster.operations.sink.cold_calls import copy_to_node
 from timetier.cluster.operations.sink.script import SinkReport, TableSink, sink
 from timetier.cluster.operations.sink.settings import SinkSettings, settings_of
 from timetier.cluster.operations.sink.storage_calls import strong_links
-from timetier.cluster.operations.sink.turns import Cadence
 
 TABLE = "posts"
 DAY = 86_400 * 10**6

@@ -42,7 +42,7 @@ _BUCKETS, _OWNERS_A_BUCKET, _PER_OWNER, _VALUE_BYTES = 64, 1_250, 25, 100
 _DAY_S = 86_400
 _DAY_US = _DAY_S * 1_000_000
 _START_US = 655 * 30 * _DAY_US  # of a window
-_HAS_TURNS = find_spec("timetier.cluster.operations.sink.turns") is not None
+_HAS_TURNS = find_spec("timetier.cluster.operations.sink.cohorts") is not None
 # The days of the window that become old. Turns take a week to spread; both lists put two rounds of erasure in `_WEEK`.
 _BEFORE, _WEEK = range(5, 13) if _HAS_TURNS else (9, 12), range(13, 20)
 _LOG_KEEP_S, _POLL_S, _WAIT_S = 1.0, 0.2, 600.0
@@ -101,7 +101,7 @@ class _Week:
         tasks = tables_to_sink(view.routing.topology, names, None, False, now_us, config.sink.max_wait)
         options: dict[str, Any] = {"settings": self._settings, "erase_within_s": config.erase_within}
         if _HAS_TURNS:
-            from timetier.cluster.operations.sink.turns import Cadence
+            from timetier.cluster.operations.sink.cohorts import Cadence
 
             options["cadence"] = Cadence(_DAY_S, config.sink.max_wait)
         report = await drive(sink(view, tasks, run=f"day-{day}", now_us=now_us, **options), transport)

@@ -9,7 +9,7 @@ the order of sets and dicts, it also has an *alias* that does not (`call_digests
 request, whatever its tag. Receipts that release 0.8 has stored know calls only by these two.
 
 Each batch of `Table.write` has a key of its own for its id and alias. Its tags are made from the caller's key, and from
-the number of batches that each owner has had before (`idempotency/owner_turns.py`).
+the number of batches that each owner has had before (`idempotency/batch_numbers.py`).
 
 A `OnceKey` has no tag. Its alias is a hash of the key alone. So the first call with it answers all others, and a
 replica that finds the alias with another id says that the call has differed. A `work.key` is such a key with two more
@@ -86,8 +86,8 @@ class IdempotencyKey(str):
 
     # Of a batch of `Table.write`.
     whole: IdempotencyKey | None = None  # the caller's key
-    turns: Mapping[bytes, int] = MappingProxyType({})  # by owner, how many batches it has had before
-    turn = 0  # the same for the other owners
+    batch_numbers: Mapping[bytes, int] = MappingProxyType({})  # by owner, how many batches it has had before
+    batch_number = 0  # the same for the other owners
 
     @classmethod
     def of(cls, key: str | UUID | None) -> Self | None:
@@ -134,19 +134,21 @@ class IdempotencyKey(str):
             contents = map(add, requests.keys, shortened_all(requests.values))
         else:
             contents = map(content_for_timeline, requests)
-        if not self.turns:
-            return list(map(self._start_of_tag(self.turn).__add__, map(xxh32_digest, contents)))
-        turns = list(map(self.turn_of, timelines_in(requests)))
-        starts = {turn: self._start_of_tag(turn) for turn in set(turns)}
-        return list(map(add, map(starts.get, turns), map(xxh32_digest, contents)))
+        if not self.batch_numbers:
+            return list(map(self._start_of_tag(self.batch_number).__add__, map(xxh32_digest, contents)))
+        batch_numbers = list(map(self.batch_number_of, timelines_in(requests)))
+        starts = {batch_number: self._start_of_tag(batch_number) for batch_number in set(batch_numbers)}
+        return list(map(add, map(starts.get, batch_numbers), map(xxh32_digest, contents)))
 
-    def turn_of(self, timeline: bytes) -> int:
+    def batch_number_of(self, timeline: bytes) -> int:
         """Return how many batches of its `Table.write` a timeline has had before this one."""
-        return self.turns.get(split_timeline(timeline)[2], self.turn)
+        return self.batch_numbers.get(split_timeline(timeline)[2], self.batch_number)
 
-    def _start_of_tag(self, turn: int) -> bytes:
+    def _start_of_tag(self, batch_number: int) -> bytes:
         key = (self.whole or self).to_bytes()
-        return (TAG + sha256(_encode((self.scope, key, turn) if turn else (self.scope, key))).digest())[:TAG_KEY_BYTES]
+        return (TAG + sha256(_encode((self.scope, key, batch_number) if batch_number else (self.scope, key))).digest())[
+            :TAG_KEY_BYTES
+        ]
 
     def _id_for(self, requests: Sequence[WriteRequest]) -> bytes:
         return self.request_id_for(content_of(requests))

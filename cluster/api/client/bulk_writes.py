@@ -28,7 +28,7 @@ from ...base.support.backoff import Backoff
 from ...errors import InvalidRequest, OutcomeUnknown, Rejected, TimeTierError, Unavailable, WriteManyError
 from ...former_paths import pickled_by_former_path
 from .held_rows import WholeRefusal, held
-from .idempotency.owner_turns import OwnerTurns
+from .idempotency.batch_numbers import BatchNumbers
 from .owner_sort import NoTemporarySpace, OwnerSort, Row
 from .repeated_rows import Repeats, checked_repeats
 from .row_sources import NUMBER, RowReader, has_known_end, parts_of, record_of
@@ -61,7 +61,7 @@ class BulkWrite:
     `ordered`: never repeat a write whose outcome is unknown. It might yet be applied, on top of a later row. With an
     idempotency `key` that can't happen: each batch has a key of its own, and is repeated as a whole. The attempts
     of a call with the caller's key agree on the size of each batch (`batch_sizes.py`), and are compared for each owner
-    (`owner_turns.py`). `sort`, `repeats`, `rejects`: see `AsyncTable.write`.
+    (`batch_numbers.py`). `sort`, `repeats`, `rejects`: see `AsyncTable.write`.
     """
 
     # Of the data. The unit is that at the start of the call: rows are converted long before they are sent.
@@ -94,7 +94,7 @@ class BulkWrite:
         is_http = table.store.keys_every_write
         self._has_own_key = is_http and key is None
         self._key = IdempotencyKey.of(uuid4() if self._has_own_key else key)
-        self._turns = OwnerTurns()
+        self._batch_numbers = BatchNumbers()
         self._body_bytes = _HTTP_BODY_BYTES if is_http else None
         self._retried = (Unavailable,) if ordered and self._key is None else (Unavailable, OutcomeUnknown)
         self._batch: list[Row] = []
@@ -146,7 +146,7 @@ class BulkWrite:
             has_end=has_end,
             on_bad_row=None if self._rejects is None else self._set_aside,
         )
-        with closing(self._turns):
+        with closing(self._batch_numbers):
             try:
                 yield has_end
             except WholeRefusal as refusal:
@@ -294,7 +294,7 @@ class BulkWrite:
         """Write rows, except bad ones. Return False if they are too many for a proxy, and no attempt has passed it."""
         key = self._key_named(f"rows/{self._sent}")
         if key is not None and self._is_repeatable:
-            key.whole, key.turns = self._key, self._turns_of(rows)
+            key.whole, key.batch_numbers = self._key, self._batch_numbers_of(rows)
         last = self._reader.count - 1 if self._sent + len(rows) - 1 in self._sorted_rows else rows[-1][NUMBER]
         may_split = self._has_own_key and len(rows) > 1
         while rows:
@@ -360,9 +360,9 @@ class BulkWrite:
             rows = [rows[at] for at in left] if key is None else rows
             await _pause(backoff, problem)
 
-    def _turns_of(self, rows: list[Row]) -> dict[bytes, int]:
+    def _batch_numbers_of(self, rows: list[Row]) -> dict[bytes, int]:
         try:
-            return self._turns.take({row[0] for row in rows})
+            return self._batch_numbers.take({row[0] for row in rows})
         except Unavailable as error:
             raise self._with_position(f"row {self._leading_rows}", error) from None
 

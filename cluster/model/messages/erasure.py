@@ -44,13 +44,13 @@ class PurgeRows(Message):
     ticket: bytes
 
 
-class AskCompactionTurn(Message):
-    """Request to a peer for the turn to compact. Response: `CompactionTurn`."""
+class AskCompactionPermit(Message, tag="AskCompactionTurn"):
+    """Request to a peer for the permit to compact. Response: `CompactionPermit`."""
 
     replica: int
 
 
-class CompactionTurn(Message):
-    """Response to `AskCompactionTurn`. `is_free`: the peer does not compact, and lets the caller go first."""
+class CompactionPermit(Message, tag="CompactionTurn"):
+    """Response to `AskCompactionPermit`. `is_free`: the peer does not compact, and lets the caller go first."""
 
     is_free: bool

@@ -20,7 +20,7 @@ from ...errors import TimeTierError, Unavailable
 from ...infra.scripting.drive import drive
 from ...infra.scripting.effects import Script
 from ...infra.scripting.replicas import Query, Timeouts
-from ...model.messages import AskCompactionTurn, CompactionTurn
+from ...model.messages import AskCompactionPermit, CompactionPermit
 from ..replica.state.engine import EngineDamaged
 from .context import NodeContext
 from .disk_space import DiskSpace
@@ -44,9 +44,9 @@ OLD_FILES_S = 0.05  # between checks whether replaced files are gone
 REMOVE_AFTER_POLLS = 10
 COLLECT_AFTER_POLLS = 100
 
-CALL_S = 2.0  # a peer that has not answered a request for a turn by then is ignored
-TURN_RETRY_S = 0.1
-LONGEST_WAIT_S = 300.0  # for a turn: a peer's disk may hang
+CALL_S = 2.0  # a peer that has not answered a request for a permit by then is ignored
+PERMIT_RETRY_S = 0.1
+LONGEST_WAIT_S = 300.0  # for a permit: a peer's disk may hang
 LEAST_BYTES_PER_S = 10 << 20  # of a peer's compaction: the wait is longer by the time for two pieces
 
 
@@ -84,7 +84,7 @@ class Compactions:
         `is_urgent`: whether somebody waits for a purge, which may use the disk's reserve. `drop_checkpoint`: see
         `FileDonor.drop`.
         """
-        self.turns = _CompactionTurns(node)
+        self.permits = _CompactionPermits(node)
         self.waits_for = ""
         self.shortages = 0
         self.waits_for_scans_since = math.inf
@@ -195,9 +195,9 @@ class Compactions:
         self._update_gauges(space)
         is_flushed = False  # the write buffers may have rows of the job
         while ledger.job:
-            async with contextlib.AsyncExitStack() as turn:
-                if has_turn := self._disk.full:
-                    await self._await_all_room(space, turn)
+            async with contextlib.AsyncExitStack() as permit:
+                if has_permit := self._disk.full:
+                    await self._await_all_room(space, permit)
                 layout = space.layout()
                 is_flushed |= not layout.buffered
                 piece, is_clean = await asyncio.to_thread(
@@ -206,9 +206,9 @@ class Compactions:
                 self._disk.compaction_needs = 0
                 self._require_open(space)
                 if not is_clean:
-                    if not has_turn:
-                        await self._take_turn(turn)
-                    await self._compact(space, piece, turn)
+                    if not has_permit:
+                        await self._take_permit(permit)
+                    await self._compact(space, piece, permit)
                     is_flushed = True
             ledger.compacted(piece)
             self._node.tasks.note_progress(TASK)
@@ -246,26 +246,26 @@ class Compactions:
         self.shortages += 1
         raise Unavailable(f"free space on its disk: a compaction needs {math.ceil(least / (1 << 20))} MiB free")
 
-    async def _await_all_room(self, space: EngineSpace, turn: contextlib.AsyncExitStack) -> None:
+    async def _await_all_room(self, space: EngineSpace, permit: contextlib.AsyncExitStack) -> None:
         """Measure the disk when the last piece's old files are gone, and no peer on the same disk compacts."""
         await self._wait_for_old_files(space)
-        await self._take_turn(turn)
+        await self._take_permit(permit)
         self._require_open(space)
         with contextlib.suppress(OSError):  # the node reports it
             self._disk.measure()
 
-    async def _take_turn(self, turn: contextlib.AsyncExitStack) -> None:
+    async def _take_permit(self, permit: contextlib.AsyncExitStack) -> None:
         if not self._disk.compaction_needs:  # else the lack of space stays what it waits for
             self.waits_for = "its turn to compact"
-        await turn.enter_async_context(self.turns.taken(self._disk.data_bytes // MOST_PIECES))
+        await permit.enter_async_context(self.permits.taken(self._disk.data_bytes // MOST_PIECES))
 
-    async def _compact(self, space: EngineSpace, piece: KeyRange, turn: contextlib.AsyncExitStack) -> None:
-        """Compact in a thread, and end this replica's turn. The pause after it is the turn of the others."""
+    async def _compact(self, space: EngineSpace, piece: KeyRange, permit: contextlib.AsyncExitStack) -> None:
+        """Compact in a thread, and end this replica's permit. The pause after it is the turn of the others."""
         done = self._node.counters.totals.get("compactions", 0)
         self.waits_for = f"the compaction of its database ({done:,} ranges since its start)"
         async with self._node.background.job():
             await asyncio.to_thread(space.compact, piece)
-            await turn.aclose()
+            await permit.aclose()
         self._node.counters.add("compactions")
         self._require_open(space)
 
@@ -296,7 +296,7 @@ class Compactions:
             raise Unavailable("its database was closed")
 
 
-class _CompactionTurns:
+class _CompactionPermits:
     """Lets the replicas of a group compact one at a time, so that a majority always has an idle disk.
 
     Of two that ask at the same time, the one with the lower number goes first.
@@ -304,33 +304,33 @@ class _CompactionTurns:
 
     def __init__(self, node: NodeContext) -> None:
         self._node = node
-        self._has_turn = False
+        self._has_permit = False
         self._is_asking = False
 
-    def answer(self, message: AskCompactionTurn) -> CompactionTurn:
+    def answer(self, message: AskCompactionPermit) -> CompactionPermit:
         """Return whether a peer may compact."""
         if message.replica < self._node.number:
             self._is_asking = False  # the answers that are under way no longer count
-        return CompactionTurn(not (self._has_turn or self._is_asking))
+        return CompactionPermit(not (self._has_permit or self._is_asking))
 
     @asynccontextmanager
     async def taken(self, piece_bytes: int) -> AsyncIterator[None]:
-        """Wait for a turn, and hold it during the block."""
+        """Wait for a permit, and hold it during the block."""
         deadline = self._node.now() + LONGEST_WAIT_S + 2 * piece_bytes / LEAST_BYTES_PER_S
         try:
             while not await drive(self._take(), self._node.transport):
                 if self._node.now() >= deadline:
                     break
-                await asyncio.sleep(TURN_RETRY_S)
-            self._has_turn = True
+                await asyncio.sleep(PERMIT_RETRY_S)
+            self._has_permit = True
             yield
         finally:
-            self._has_turn = self._is_asking = False
+            self._has_permit = self._is_asking = False
 
     def _take(self) -> Script[bool]:
-        query = Query(AskCompactionTurn(self._node.number), CompactionTurn, Timeouts(CALL_S))
+        query = Query(AskCompactionPermit(self._node.number), CompactionPermit, Timeouts(CALL_S))
         self._is_asking = True
         answers, _ = yield from query.ask_all(self._node.peers().values())
-        self._has_turn = self._is_asking and CompactionTurn(False) not in answers.values()
+        self._has_permit = self._is_asking and CompactionPermit(False) not in answers.values()
         self._is_asking = False
-        return self._has_turn
+        return self._has_permit

@@ -27,7 +27,7 @@ from ...errors import InvalidRequest, TimeTierError, Unavailable
 from ...infra.scripting.drive import drive
 from ...infra.scripting.effects import Script, Sleep
 from ...infra.scripting.replicas import Query, Timeouts
-from ...model.messages import CLOCK_TOLERANCE_US, AskCompactionTurn, Message, Purge, Purged, PurgeRows
+from ...model.messages import CLOCK_TOLERANCE_US, AskCompactionPermit, Message, Purge, Purged, PurgeRows
 from ..replica.paxos.member import VOTING
 from ..replica.replica import Replica
 from .catch_up import catch_up
@@ -98,10 +98,10 @@ class FilePurger:
         self._rows.start(tasks, "erasure-for-peers", within_s)
         self._files.start(tasks, "erasure", within_s, lambda: max(POLL_S, self._due - self._node.now()))
 
-    def answer(self, message: Purge | PurgeRows | AskCompactionTurn) -> Message:
+    def answer(self, message: Purge | PurgeRows | AskCompactionPermit) -> Message:
         """Respond to a request, in any state of the node. Raises InvalidRequest, Unavailable."""
-        if isinstance(message, AskCompactionTurn):
-            return self._compactions.turns.answer(message)
+        if isinstance(message, AskCompactionPermit):
+            return self._compactions.permits.answer(message)
         if isinstance(message, Purge):
             spared_us = int(message.spares_changes_s * 1e6) or -CLOCK_TOLERANCE_US  # a peer's clock may be ahead
             purged = self._files.ask(message.ticket, self._wall_us() - spared_us)

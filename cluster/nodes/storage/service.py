@@ -32,7 +32,7 @@ from ...model.messages import (
     AskCheckpoint,
     AskCheckpointPiece,
     AskClock,
-    AskCompactionTurn,
+    AskCompactionPermit,
     AskExcerpts,
     AskFolderStamp,
     AskLosses,
@@ -329,7 +329,7 @@ class StorageService:
                 answer=lambda _: gate.facts(node.topology, life_cycle.require_voter()), in_restore=True
             ),
             **dict.fromkeys(
-                (Purge, PurgeRows, AskCompactionTurn), Handling(answer=self._purger.answer, in_restore=True)
+                (Purge, PurgeRows, AskCompactionPermit), Handling(answer=self._purger.answer, in_restore=True)
             ),
             # inspection
             AskClock: Handling(answer=self._tell_clock, in_restore=True),

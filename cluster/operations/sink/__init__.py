@@ -3,7 +3,7 @@
 Start with `script.py`, which lists the steps of a run, then `plan.py`, which says why evicting rows is safe.
 `in_subtasks.py` takes these steps for all cold groups at once.
 
-- Moving rows: `turns.py`, `bucket_scan.py`, `plan.py`, `merge.py`, `file_writer.py` with `file_batch.py`.
+- Moving rows: `cohorts.py`, `bucket_scan.py`, `plan.py`, `merge.py`, `file_writer.py` with `file_batch.py`.
 - Merging old windows: `window_merger.py` with `merge_policy.py`.
 - Policies of tables: `horizons.py` (`retention`), `auto_delete.py` (`idle_after`, `keep_last`).
 - Large values: `large_values.py`; for those of earlier releases `chunks/migration.py` with `chunk_search.py`.

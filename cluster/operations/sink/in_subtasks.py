@@ -30,6 +30,7 @@ from ...model.messages import Ping, Pong
 from ...model.placement.bucket_set import BucketSet
 from ...model.placement.topology import Topology
 from .chunks.migration import find_chunks, migrate_chunks
+from .cohorts import Cadence
 from .erasure import purge_nodes
 from .object_calls import tokens_for
 from .report import MAX_ERRORS, SinkProgress, SinkReport
@@ -37,7 +38,6 @@ from .run import ObjectStores, SinkRun, TableSink
 from .run_record import RunRecord, SubtaskEpoch
 from .script import Sinker, close_run, new_run, take_epoch
 from .settings import SinkSettings
-from .turns import Cadence
 
 
 class SinkWork(NamedTuple):

@@ -20,7 +20,7 @@ The record also lists what the next run has to check, so that it need not compar
 - `erasure`: how far deleted values are erased from cold files (`erasure.py`).
 - `chunk_search`: the last step done in the search for chunks of earlier releases (`chunk_search.py`), 0 for none.
 - `leaks`: when files may have leaked into an object store, and when they were looked for. Absent on disks.
-- `turns`: by period in milliseconds, when each turn was last completed, or 0 (`turns.py`).
+- `turns`: by period in milliseconds, when each cohort was last completed, or 0 (`cohorts.py`).
 - `merges`: the buckets that are yet to be searched for windows to merge (`window_merger.py`).
 - `without_chunks`: a run has found that no chunk was ever noted (`chunks/migration.py`).
 
@@ -453,7 +453,7 @@ def compare_all_next(view: View, settings: SinkSettings, now_us: int, chunk_sear
     """Have the next run compare all files with all links, because files will arrive that no run has written.
 
     They may have deleted values, so a round of erasure is due, too, and the names of files that were dead. So are all
-    turns, the search for windows to merge, and that for chunks after the step `chunk_search`. A run that is still
+    cohorts, the search for windows to merge, and that for chunks after the step `chunk_search`. A run that is still
     active is fenced. `now_us`: microseconds since 1970. Raises Unavailable, ProtocolError.
     """
     record, _ = yield from read_record(view, settings)

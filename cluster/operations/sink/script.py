@@ -5,7 +5,7 @@
 3. Delete what the tables' policies don't keep (`auto_delete.py`). For each table, storage group and bucket with work to
    do: scan the eligible rows on one replica and make sure that the snapshot is strong (`bucket_scan.py`), plan
    (`plan.py`), merge with the blocks that get a next generation, and add blocks to files of the bucket's cold group;
-   `file_writer.py` copies and links files. A scheduled run moves the rows of only some buckets (`turns.py`).
+   `file_writer.py` copies and links files. A scheduled run moves the rows of only some buckets (`cohorts.py`).
 4. For each table with retention: give its horizon to the buckets that had no work (`horizons.py`).
 5. Convert values in the old format of chunks (`chunks/migration.py`). Delete the parts of large values that no item
    needs, and sink the others as in step 3 (`large_values.py`).
@@ -41,6 +41,7 @@ from ...model.timelines.deleted_spans import DeletedSpans
 from .auto_delete import delete_idle, keep_newest
 from .bucket_scan import BucketMoved, ScannedBucket, ScanPosition, next_own_bucket, scan_bucket
 from .chunks.migration import find_chunks, migrate_chunks
+from .cohorts import Cadence, Cohorts
 from .cold_calls import STORE_BLOCKS_AT_ONCE, fetch_blocks, find_unfit_groups
 from .erasure import GRACE_SHARE, PURGE_GRACE_S, ColdErasure, purge_all, purge_cold
 from .file_writer import FileWriter, PendingLinks
@@ -64,7 +65,6 @@ from .run import ObjectStores, SinkRun, TableSink
 from .run_record import CLEAN, UNCLEAN, Epoch
 from .settings import SinkSettings
 from .storage_calls import deletions
-from .turns import Cadence, Turns
 from .window_merger import WindowMerger
 
 __all__ = ["SinkProgress", "SinkReport", "TableSink", "sink"]
@@ -161,7 +161,7 @@ class Sinker:
         self.progress = progress
         self.garbage = GarbageCollector(run)
         self.writer = FileWriter(run, self.garbage)
-        self.turns = Turns(run)
+        self.cohorts = Cohorts(run)
         self.merger = WindowMerger(run, self.writer)
         self.buckets_done = 0
         self.now_us: int | None = None  # the earliest `ScannedBucket.now_us` so far
@@ -179,7 +179,7 @@ class Sinker:
         run = self.run
         is_whole = run.cold_group is None  # else its run sees to chunks, and to the purge of other tiers
         if cadence is not None:
-            yield from self.turns.choose(cadence)
+            yield from self.cohorts.choose(cadence)
         self.garbage.recall()
         yield from find_unfit_groups(run)
         self.writer.refused.update(run.unfit)
@@ -205,7 +205,7 @@ class Sinker:
             purging = purge_all if is_whole else purge_cold
             yield from run.timed("erase", purging(run, self.garbage, erasure) if purge else erasure.keep_up())
         yield from run.timed("garbage", self.garbage.end())
-        changes = self.garbage.changes() | self.turns.changes() | self.merger.changes()
+        changes = self.garbage.changes() | self.cohorts.changes() | self.merger.changes()
         yield from run.timed("epoch", close_run(run, changes))
 
     def _sink_table(self, task: TableSink) -> Script[None]:
@@ -215,12 +215,12 @@ class Sinker:
         for group in self.run.storage_groups:
             yield from self._sink_group(task, group)
         if self.run.lacking:
-            self.turns.leave(task, range(topology.buckets))
+            self.cohorts.leave(task, range(topology.buckets))
         yield from self._rewrite_rest(task)
-        self.turns.leave(task, self.run.unlinked)
+        self.cohorts.leave(task, self.run.unlinked)
         rebalancing = self.run.view.routing.topology.rebalancing
         if rebalancing != topology.rebalancing or (rebalancing is not None and rebalancing.sealed):
-            self.turns.leave(task, range(topology.buckets))  # any may have gone to a group that was scanned before
+            self.cohorts.leave(task, range(topology.buckets))  # any may have gone to a group that was scanned before
 
     def _apply_keep_last(self, task: TableSink) -> Script[None]:
         """Delete the items beyond the table's `keep_last`, before they would sink."""
@@ -242,7 +242,7 @@ class Sinker:
         if group >= run.view.routing.topology.storage_groups:
             return  # it was removed since the run began
         buckets = run.reachable_of(run.view.routing.buckets_of_storage_group(group).tolist())
-        run.report.waiting_buckets += sum(not self.turns.takes(task, group, bucket) for bucket in buckets)
+        run.report.waiting_buckets += sum(not self.cohorts.takes(task, group, bucket) for bucket in buckets)
         done_before = self.buckets_done
         failed = 0
         position = ScanPosition(buckets[0] if buckets else -1)
@@ -260,7 +260,7 @@ class Sinker:
                 failed += 1
                 if failed == _FAILED_BUCKETS:
                     self.failed[group] = failed
-                    self.turns.leave(task, buckets[bisect_left(buckets, run.scanning) :])
+                    self.cohorts.leave(task, buckets[bisect_left(buckets, run.scanning) :])
                     run.report.add_error(f"storage group {group} is skipped after {failed} failed buckets in a row")
                     break
                 position = _position_after(buckets, run.scanning)
@@ -312,9 +312,9 @@ class Sinker:
     ) -> Script[ScannedBucket]:
         """Do `scan_bucket`. Out of its turn, a bucket's rows are read only if its blocks have wiped ones."""
         run, skipped = self.run, self.run.report.skipped_timelines
-        end = self.turns.end_of_range(task, group, position.bucket)
+        end = self.cohorts.end_of_range(task, group, position.bucket)
         try:
-            if not position.cursor and not self.turns.takes(task, group, position.bucket):
+            if not position.cursor and not self.cohorts.takes(task, group, position.bucket):
                 without_rows = replace(task, cut_offs=_NO_ROWS)
                 scanned = yield from scan_bucket(run, without_rows, group, position, end, all_links=all_links)
                 if not scanned.timelines:
@@ -323,10 +323,10 @@ class Sinker:
                 position, end = ScanPosition(scanned.bucket), scanned.bucket + 1
             scanned = yield from scan_bucket(run, task, group, position, end, all_links=all_links)
         except (BucketMoved, TimeTierError):
-            self.turns.leave(task, [run.scanning])
+            self.cohorts.leave(task, [run.scanning])
             raise
         if run.report.skipped_timelines > skipped:
-            self.turns.leave(task, [run.scanning])
+            self.cohorts.leave(task, [run.scanning])
         return scanned
 
     def _sink_bucket(self, task: TableSink, scanned: ScannedBucket) -> Script[ScanPosition]:
@@ -403,9 +403,9 @@ class Sinker:
         windows = with_wiped(windows, timelines, links, horizon)
         windows = with_rewritten(windows, links, self.garbage.rewrite, horizon)
         group = self.run.view.routing.storage_group_of(scanned.bucket)
-        if scanned.whole and not self.turns.takes(task, group, scanned.bucket):
+        if scanned.whole and not self.cohorts.takes(task, group, scanned.bucket):
             return [window for window in windows if window.due]
-        if scanned.whole and (wait_limit := self.turns.wait_limit(task, group)) is not None:
+        if scanned.whole and (wait_limit := self.cohorts.wait_limit(task, group)) is not None:
             windows, waiting = split_waiting(windows, wait_limit, self.run.settings.min_block_bytes)
             self.run.report.waiting_windows += waiting.windows
             self.run.report.waiting_rows += waiting.rows

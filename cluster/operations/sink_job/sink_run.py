@@ -32,12 +32,12 @@ from ...model.placement.topology import Topology
 from ...model.timelines.times import timestamp_of
 from ..admin.lasting_losses import lasting_loss
 from ..admin.stored_files import check_stored_files, known_damage
+from ..sink.cohorts import Cadence
 from ..sink.in_subtasks import SinkWork, find_absent, sink_in_subtasks
 from ..sink.plan import CutOffs, chosen_cut_offs, wait_limit_of
 from ..sink.script import SinkProgress, SinkReport, TableSink
 from ..sink.settings import SinkSettings, settings_of
 from ..sink.storage_calls import strong_links, tables_in_use
-from ..sink.turns import Cadence
 
 _REPORT_PERIOD_S = 0.5
 _HEARTBEAT_S = 5.0  # a run that sends no report for long is considered dead

@@ -58,29 +58,29 @@ BUGS = [
         [Edit("PlainEvictions._covered_version", "rule.covers(newest, written)", "rule.covers(newest, 0)")],
         schedule="test_evicting_many_timelines_at_once_leaves_what_single_evictions_and_visits_would",
     ),
-    # ---- turns
+    # ---- cohorts
     Bug(
         "link for rows that were not read",
         "out of its turn, a wiped timeline is read again with the run's cut-offs",
         [Edit("Sinker._scan", "if not scanned.timelines:", "if True:")],
-        schedule="test_deletions_and_policies_do_not_wait_for_a_turn",
+        schedule="test_deletions_and_policies_do_not_wait_for_a_cohort",
     ),
     Bug(
         "wiped rows wait for their turn",
         "the next run takes wiped rows out of the blocks of any bucket",
         [Edit("Sinker._windows", "if window.due", "if False")],
-        schedule="test_deletions_and_policies_do_not_wait_for_a_turn",
+        schedule="test_deletions_and_policies_do_not_wait_for_a_cohort",
     ),
     Bug(
         "failed turn recorded",
         "a turn of which anything was left stays due",
-        [Edit("Turns.changes", "(period, turn) in self._left", "False")],
-        schedule="test_a_turn_that_fails_is_repeated_by_the_next_run",
+        [Edit("Cohorts.changes", "(period, cohort) in self._left", "False")],
+        schedule="test_a_cohort_that_fails_is_repeated_by_the_next_run",
     ),
     Bug(
         "small window misses its turn",
         "a window waits for more rows only if its next turn is within max_wait",
-        [Edit("Turns.choose", "max(period_s, cadence.next_in_s)", "0")],
+        [Edit("Cohorts.choose", "max(period_s, cadence.next_in_s)", "0")],
         schedule="test_a_daily_run_takes_a_seventh_of_the_buckets_and_a_run_by_hand_all",
     ),
     # ---- runs of the sink

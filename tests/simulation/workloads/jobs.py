@@ -36,11 +36,11 @@ from timetier.cluster.operations.scaling.mover import Mover, MoveSettings, finis
 from timetier.cluster.operations.scaling.placement_log import change, read_rebalancing
 from timetier.cluster.operations.sink import script as sink_script
 from timetier.cluster.operations.sink.block_moves import move_blocks
+from timetier.cluster.operations.sink.cohorts import Cadence
 from timetier.cluster.operations.sink.in_subtasks import SinkWork, find_absent, sink_in_subtasks
 from timetier.cluster.operations.sink.ownership import check_prefix, claim_prefix, follow_folders
 from timetier.cluster.operations.sink.plan import CutOffs, chosen_cut_offs
 from timetier.cluster.operations.sink.settings import SinkSettings
-from timetier.cluster.operations.sink.turns import Cadence
 
 from ..checks.consumer_copies import PURGES
 from ..checks.datasets import Shown

@@ -108,7 +108,7 @@ def _key_headers(key: IdempotencyKey | None) -> dict[str, str]:
     if key.origin:
         headers[ORIGIN_HEADER] = key.origin.hex()
     if key.whole is not None:
-        headers[WHOLE_HEADER] = f"{format_key(key.whole)};{key.turn}"
+        headers[WHOLE_HEADER] = f"{format_key(key.whole)};{key.batch_number}"
     return headers
 
 

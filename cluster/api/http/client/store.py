@@ -469,8 +469,10 @@ class RemoteStore(TableStore):
     ) -> list[int | TimeTierError]:
         first = requests[0]
         kind, body = first.kinds[0], _body_of(requests)
-        if key is not None and key.turns and isinstance(body, types.PutBody):
-            body.turns = [turn for one in requests for turn in [key.turn_of(one.timeline)] * len(one.keys)]
+        if key is not None and key.batch_numbers and isinstance(body, types.PutBody):
+            body.turns = [
+                batch_number for one in requests for batch_number in [key.batch_number_of(one.timeline)] * len(one.keys)
+            ]
         route = {PUT: "/put", APPEND: "/append", DELETE: "/delete"}[kind]
         path = _path(split_timeline(first.timeline)[1], route)
         result: Any = types.AppendedMany if kind == APPEND else types.Versions
@@ -486,7 +488,7 @@ class RemoteStore(TableStore):
             if len(requests) > 1 or not (_is_one_value(first) and is_refused_by_proxy(error)):
                 raise
             # The value may fit without base64. The store treats both forms as the same write.
-            return [await self._write_raw(first, key and key.with_(turn=key.turn_of(first.timeline)))]
+            return [await self._write_raw(first, key and key.with_(batch_number=key.batch_number_of(first.timeline)))]
         except Rejected as error:
             if "results" not in error.fields:
                 raise

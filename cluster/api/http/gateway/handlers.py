@@ -374,10 +374,12 @@ async def put_many(request: Request) -> types.Versions:
         (o, time_of(i.timestamp), _value(request, i), _id(i))
         for o, i in zip(_owners(request, items), items, strict=True)
     ]
-    if (turns := request.body.turns) is not UNSET:
-        if request.key is None or request.key.whole is None or len(turns) != len(puts):
+    if (batch_numbers := request.body.turns) is not UNSET:
+        if request.key is None or request.key.whole is None or len(batch_numbers) != len(puts):
             raise InvalidRequest(f"turns: pass one for each item, with the headers {KEY_HEADER} and {WHOLE_HEADER}")
-        request.key.turns = {owner_bytes(put[0]): turn for put, turn in zip(puts, turns, strict=True)}
+        request.key.batch_numbers = {
+            owner_bytes(put[0]): batch_number for put, batch_number in zip(puts, batch_numbers, strict=True)
+        }
     return types.Versions(
         await limited_table(request).put_many(puts, if_version=request.if_version, idempotency_key=request.key)
     )

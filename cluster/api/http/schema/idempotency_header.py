@@ -13,7 +13,7 @@ KEY_PATTERN = r"^([!-:<-~]{1,255})(;once)?(;first|;retry)?$"
 DIGEST_HEADER = "Idempotency-Digest"  # see `client/idempotency/call_digests.py`
 DIGEST_PATTERN = r"^[0-9a-f]{64}$"
 ORIGIN_HEADER = "Idempotency-Origin"  # see `consumers/work_keys.py`
-WHOLE_HEADER = "Idempotency-Whole"  # see `client/idempotency/owner_turns.py`
+WHOLE_HEADER = "Idempotency-Whole"  # see `client/idempotency/batch_numbers.py`
 DIFFERED_HEADER = "Idempotency-Differed"  # of a response: see `OnceKey.differed`
 RESENT_HEADER = "Request-Resent"  # of a response: a proxy had sent the request to another gateway before
 _match = re.compile(KEY_PATTERN).fullmatch
@@ -37,7 +37,7 @@ def take_whole(key: IdempotencyKey, header: str) -> None:
     found = re.fullmatch(r"([!-:<-~]{1,255});([0-9]{1,15})", header)
     if found is None or isinstance(key, OnceKey):
         raise InvalidRequest(f"{WHOLE_HEADER}: pass the key of the bulk write, `;` and a number, and no `;once`")
-    key.whole, key.turn = parse_key(found[1], key.scope), int(found[2])
+    key.whole, key.batch_number = parse_key(found[1], key.scope), int(found[2])
 
 
 def parse_digest(header: str | None) -> bytes:

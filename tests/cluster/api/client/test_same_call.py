@@ -30,7 +30,7 @@ from timetier.cluster.access.requests import reads_and_writes
 from timetier.cluster.access.requests.write_requests import options_in
 from timetier.cluster.api.client import bulk_writes
 from timetier.cluster.api.client.arguments import append_request
-from timetier.cluster.api.client.idempotency import owner_turns
+from timetier.cluster.api.client.idempotency import batch_numbers
 from timetier.cluster.api.client.idempotency.call_digests import append_rows, with_digest
 from timetier.cluster.api.client.typed.codec import codec_of
 from timetier.cluster.model.keys import MAX_VALUE_BYTES, split_timeline
@@ -362,7 +362,7 @@ def test_a_key_that_returns_with_its_rows_in_other_batches_writes_no_owner_again
         return [Put(f"{key} {owner}", owners[:at].count(owner), b"") for at, owner in enumerate(owners)]
 
     monkeypatch.setattr(bulk_writes, "BATCH_ROWS", 2)
-    monkeypatch.setattr(owner_turns, "OWNERS_IN_MEMORY", in_memory)
+    monkeypatch.setattr(batch_numbers, "OWNERS_IN_MEMORY", in_memory)
     key = f"import {next(_numbers)}"
     with site.connect(way) as store:
         table = store.table("t")

@@ -16,7 +16,7 @@ from support.markers import files_with, marker
 from support.waiting import wait_for
 from timetier.cluster.nodes.replica.state.engine import EngineDamaged, EngineFailed
 from timetier.cluster.nodes.storage import compactions
-from timetier.cluster.nodes.storage import compactions as turns
+from timetier.cluster.nodes.storage import compactions as permits
 from timetier.cluster.nodes.storage.rocksdb.engine import RocksEngine
 from timetier.cluster.nodes.storage.rocksdb.engine_space import LEDGER_FILE, EngineSpace
 from timetier.cluster.nodes.storage.rocksdb.garbage import END, KeyRange
@@ -243,12 +243,12 @@ def test_deleted_timelines_leave_the_disks_of_an_idle_group(tmp_path: Path, plac
 
 
 @pytest.mark.long
-def test_replicas_compact_in_turns_also_with_a_peer_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replicas_compact_in_permits_also_with_a_peer_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     working: list[EngineSpace] = []
     most = [0]
     refused = threading.Event()
     compact = EngineSpace.compact
-    monkeypatch.setattr(turns, "CALL_S", 300.0)  # on a loaded machine, a peer must not pass for dead
+    monkeypatch.setattr(permits, "CALL_S", 300.0)  # on a loaded machine, a peer must not pass for dead
 
     def watched(space: EngineSpace, span: KeyRange) -> None:
         working.append(space)

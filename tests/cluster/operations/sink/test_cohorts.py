@@ -18,44 +18,44 @@ from timetier.cluster.infra.scripting.effects import Sleep
 from timetier.cluster.model.keys import bucket_of, timeline_key
 from timetier.cluster.model.messages import Message, Scan
 from timetier.cluster.operations.sink import script
+from timetier.cluster.operations.sink.cohorts import COHORTS, Cadence, due_cohorts
 from timetier.cluster.operations.sink.script import SinkReport, sink
 from timetier.cluster.operations.sink.storage_calls import strong_links
-from timetier.cluster.operations.sink.turns import TURNS, Cadence, due_turns
 from timetier.cluster.operations.sink_job.sink_run import tables_to_sink
 
 HOUR_S, DAY_S, WEEK_S = 3_600, 86_400, 7 * 86_400
-BUCKETS = 8  # the first turn has two
+BUCKETS = 8  # the first cohort has two
 _NAMES = {bucket_of(timeline_key(b"t", b"o%d" % number, BUCKETS)): f"o{number}" for number in range(100)}
 OWNERS = [_NAMES[bucket] for bucket in range(BUCKETS)]
 DAILY = Cadence(DAY_S, WEEK_S)
 
 
 def follow(runs: Iterable[tuple[float, float]]) -> list[list[float]]:
-    """Return how long the turns of each run have waited, given its time and the planned time until the next."""
-    last, waits = [0.0] * TURNS, []
+    """Return how long the cohorts of each run have waited, given its time and the planned time until the next."""
+    last, waits = [0.0] * COHORTS, []
     for now, next_in_s in runs:
-        due = due_turns([now - at for at in last], WEEK_S, next_in_s)
-        waits.append([now - last[turn] for turn in due])
-        last = [now if turn in due else at for turn, at in enumerate(last)]
+        due = due_cohorts([now - at for at in last], WEEK_S, next_in_s)
+        waits.append([now - last[cohort] for cohort in due])
+        last = [now if cohort in due else at for cohort, at in enumerate(last)]
     return waits
 
 
 @pytest.mark.parametrize("hours", [[1], [5], [24], [36], [48], [100], [168], [24, 24, 24, 24, 72], [1, 23], [23, 25]])
-def test_each_turn_comes_within_max_wait_and_not_much_sooner(hours: list[int]) -> None:
+def test_each_cohort_comes_within_max_wait_and_not_much_sooner(hours: list[int]) -> None:
     gaps = [one * HOUR_S for one in hours] * (20 * 168 // sum(hours))
     waits = list(itertools.chain(*follow(zip(itertools.accumulate(gaps), gaps[1:], strict=False))))
-    assert max(waits) <= WEEK_S and len(waits) >= 18 * TURNS
-    assert min(waits[3 * TURNS :]) >= WEEK_S - max(gaps)
+    assert max(waits) <= WEEK_S and len(waits) >= 18 * COHORTS
+    assert min(waits[3 * COHORTS :]) >= WEEK_S - max(gaps)
 
 
-def test_daily_runs_that_start_late_take_one_turn_each_and_catch_up_after_an_outage() -> None:
+def test_daily_runs_that_start_late_take_one_cohort_each_and_catch_up_after_an_outage() -> None:
     days = [*range(1, 15), *range(18, 40)]
     waits = follow((day * (DAY_S + 30) + day % 3 * 20, DAY_S) for day in days)
     assert list(map(len, waits)) == [1] * 14 + [4] + [1] * 21
 
 
-def test_all_turns_are_due_without_a_period_or_after_a_clock_was_ahead() -> None:
-    assert len(due_turns([0.0] * TURNS, 0, DAY_S)) == len(due_turns([-1.0] + [1.0] * 6, WEEK_S, DAY_S)) == TURNS
+def test_all_cohorts_are_due_without_a_period_or_after_a_clock_was_ahead() -> None:
+    assert len(due_cohorts([0.0] * COHORTS, 0, DAY_S)) == len(due_cohorts([-1.0] + [1.0] * 6, WEEK_S, DAY_S)) == COHORTS
 
 
 async def next_day(cluster: ClockedCluster, cadence: Cadence | None = DAILY, *, may_fail: bool = False) -> SinkReport:
@@ -112,7 +112,7 @@ def test_a_daily_run_takes_a_seventh_of_the_buckets_and_a_run_by_hand_all(tmp_pa
 
 
 @pytest.mark.medium
-def test_a_turn_that_fails_is_repeated_by_the_next_run(tmp_path: Path) -> None:
+def test_a_cohort_that_fails_is_repeated_by_the_next_run(tmp_path: Path) -> None:
     def refuse_scans(_: str, message: Message) -> None:
         if isinstance(message, Scan) and message.bucket == 2:
             raise Unavailable("no scan")
@@ -131,7 +131,7 @@ def test_a_turn_that_fails_is_repeated_by_the_next_run(tmp_path: Path) -> None:
 
 
 @pytest.mark.medium
-def test_a_turn_during_which_buckets_move_is_repeated(tmp_path: Path) -> None:
+def test_a_cohort_during_which_buckets_move_is_repeated(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         await next_day(cluster)
         real = script.Sinker._rewrite_rest
@@ -151,7 +151,7 @@ def test_a_turn_during_which_buckets_move_is_repeated(tmp_path: Path) -> None:
 
 
 @pytest.mark.medium
-def test_deletions_and_policies_do_not_wait_for_a_turn(tmp_path: Path) -> None:
+def test_deletions_and_policies_do_not_wait_for_a_cohort(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         start = await fill(cluster)
         await cluster.table.delete_timeline(OWNERS[5])
@@ -175,7 +175,7 @@ def test_deletions_and_policies_do_not_wait_for_a_turn(tmp_path: Path) -> None:
 
 
 @pytest.mark.medium
-def test_nothing_waits_for_a_turn_on_a_filling_disk_or_with_a_short_cold_after(tmp_path: Path) -> None:
+def test_nothing_waits_for_a_cohort_on_a_filling_disk_or_with_a_short_cold_after(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         await fill(cluster)
         disk = cluster.storage["storage-0-2"]._disk
