@@ -229,7 +229,7 @@ class RayStore(ClusterStore):
 
 
 def _import_ray_dataset() -> None:
-    """Few programs need it, and it takes long: it imports Ray, by which a process that has a stand-in joins that."""
+    """Import Ray Data late: it is slow, and importing Ray makes this process join the Ray of its stand-in."""
     from . import ray_dataset  # noqa: F401
 
 

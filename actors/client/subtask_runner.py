@@ -1,4 +1,4 @@
-"""Does the subtasks of a job as Ray tasks, each on the machine of one of its nodes (`cluster/infra/scripting/subtasks.py`).
+"""Does the subtasks of a job as Ray tasks, each on the machine of one of its nodes (`scripting/subtasks.py`).
 
 A machine has room for a few tasks of a job at a time, and the others wait here. They reserve no processors: the nodes
 may have taken them all, and Ray's autoscaler must not add a machine without data for them. A subtask that no task can

@@ -1,4 +1,4 @@
-"""Raises an alarm if the cluster does not own its prefixes in object stores; see `cluster/operations/sink/ownership.py`.
+"""Raises an alarm if the cluster does not own its prefixes in object stores; see `sink/ownership.py`.
 
 Safety does not depend on this check, because each run of the sink makes its own.
 

@@ -1,7 +1,7 @@
 """The names of a cluster's actors in its Ray namespace, and the states that they report.
 
-Nodes are named `TIER-GROUP-NUMBER`, such as `storage-0-2` (see `cluster/base/node_names.py`); gateways `gateway-NUMBER`,
-or with zones `gateway-ZONE-NUMBER`.
+Nodes are named `TIER-GROUP-NUMBER`, such as `storage-0-2` (see `cluster/base/node_names.py`); gateways
+`gateway-NUMBER`, or with zones `gateway-ZONE-NUMBER`.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ def is_earlier_boot(boot: int, past: Sequence[int]) -> bool:
 
 
 def encode_boot_id(boot_id: BootId) -> bytes:
-    """Encode a boot as a row on disk."""
+    """Encode a boot id as a row on disk."""
     return b"".join(part.to_bytes(8, "big") for part in boot_id)
 
 

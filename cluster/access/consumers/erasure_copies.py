@@ -96,7 +96,7 @@ def _tables_with_records(view: View) -> Script[list[bytes]]:
 
 
 def _copy(view: View, table: str, timelines: list[bytes]) -> Script[None]:
-    """Copy the records of those timelines that have one."""
+    """Copy the erasure record of each erased timeline into the timeline's bucket."""
     records, timeout_s = erased_timeline(view), view.settings.timeout_s
     keys = {timeline: record_key(table, owner_in(timeline)) for timeline in timelines}
     found = (yield from read_stored(view, [records] * len(keys), list(keys.values()), timeout_s)).items if keys else []

@@ -143,7 +143,7 @@ class _Measurement:
         yield from despite_moves(view, read_to_the_end, retried=NotServed)
 
     def _add(self, versions: dict[bytes, int]) -> Script[None]:
-        """Count those of some owners that are behind these versions."""
+        """Add to the lag each owner whose position is below its version in `versions`."""
         owners, lag = [owner for owner, version in versions.items() if version > self._behind.get(owner, 0)], self._lag
         for start in range(0, len(owners), MOST_AT_ONCE):
             some = owners[start : start + MOST_AT_ONCE]

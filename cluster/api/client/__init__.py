@@ -10,5 +10,6 @@ Calls that need more than one request have a file each: `feeds.py`, `item_condit
 `repeated_rows.py`, `held_rows.py` and `owner_sort.py`). `idempotency/` lets a call's attempts send the same requests,
 `typed/` encodes values, `watches/` follows changes, and `consumers/` runs workers.
 
-What the sink or backups need too belongs below, in `access/requests/`, `access/catalog/`, `access/consumers/` or `access/large/`.
+What the sink or backups need too belongs below, in `access/requests/`, `access/catalog/`, `access/consumers/` or
+`access/large/`.
 """

@@ -20,7 +20,7 @@ _noted_s = [0.0]
 
 
 def note_headway() -> None:
-    """Say that a long job of a thread has moved on."""
+    """Reset the watchdog of hung threads: the caller's long job has made progress."""
     _noted_s[0] = time.monotonic()
 
 

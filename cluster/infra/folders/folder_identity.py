@@ -43,9 +43,7 @@ from ...model.gates import GatedFormat
 from ...version import OLDEST_CLUSTER_VERSION
 from .folder_stamp import LOCK_FILE, ORIGIN_FILE, STAMP_FILE, keep_stamp
 
-# 2 had no deleted spans (`deleted_spans.py`), 3 no timelines without a log (`upkeep/old_entries.py`), 4 neither
-# receipts (`state/receipts.py`) nor large values (`heads.py`), 5 no offers (`paxos/round_zero.py`), 6 no summaries
-# of deletions (`state/past_deletions.py`). A folder has the format of its cluster's version, at least.
+# A folder has the format of its cluster's version, at least. `docs/internals/changing-formats.md` lists the formats.
 FORMATS = GatedFormat({7: 7})
 OLDEST_FORMAT = 2
 TOKEN_BITS = 20

@@ -41,7 +41,7 @@ async def _discard(_: Any) -> None:
 
 @dataclass(frozen=True, slots=True)
 class TaskContext:
-    """What a subtask gets from the process that does it.
+    """The context in which a subtask runs: its connection, and its channels to the job.
 
     `progress`: tells the job how far it is; only the latest value is sure to arrive. `output`: hands the job a piece of
     the result, and waits while the job is behind. `rate_fraction`: the fraction of the job's rate limits that this

@@ -207,7 +207,7 @@ class View:
 
     @property
     def has_several_groups(self) -> bool:
-        """With one storage group, calls that wait for it are in nobody's way. So it is never doubted."""
+        """Only several storage groups need the circuit breaker: calls that wait for a lone group delay no others."""
         return self.routing.topology.storage_groups > 1
 
     @_on_loop

@@ -78,7 +78,7 @@ class LossList(Message):
 
 
 class AskUnrepaired(Message, tag="AskUnmended"):
-    """Request for the timelines, from `cursor` on, whose loss was accepted and whose dependents are not yet repaired."""
+    """Request for the timelines, from `cursor` on, whose loss was accepted and whose dependents await repair."""
 
     cursor: bytes = b""
 

@@ -68,7 +68,7 @@ class Accepted(_Peer):
 
 
 class Accepts(_PeerStep):
-    """`Accept` messages of round 0 for many timelines (see `paxos/accept_batches.py`), each with the effect of a single one.
+    """`Accept` messages of round 0 for many timelines (`accept_batches.py`), each with the effect of a single one.
 
     All have the ballot (0, `boot_id`) and values of that origin; `before` is also the same for all. Parallel to
     `timelines`: `entries` and `written` (int64), `id_counts` and `counts` (uint32), the number of `request_ids` (16

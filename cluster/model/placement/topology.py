@@ -191,7 +191,7 @@ class Topology(msgspec.Struct, frozen=True):
 
     @property
     def cold_change(self) -> str:
-        """What `cold_rebalancing` changes, for a message: "from 1 to 2 cold groups", "from disks to s3://bucket/prefix"."""
+        """What `cold_rebalancing` changes, in words: "from 1 to 2 cold groups", "from disks to s3://bucket/prefix"."""
         rebalancing = self._cold_state
         if rebalancing.before_start == rebalancing.goal_start:
             return f"from {rebalancing.before} to {rebalancing.goal} cold groups"

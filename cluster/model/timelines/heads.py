@@ -6,7 +6,8 @@ docs/internals/cold-format.md has the layout.
 
 A user's value is never mistaken for a head, because a value that looks like a head is itself stored in parts.
 
-The earlier form of a large value (`chunks/layout.py`) is recognised here too: no reader may get it, and no writer store it.
+The earlier form of a large value (`chunks/layout.py`) is recognised here too: no reader may get it, and no writer store
+it.
 """
 
 from __future__ import annotations

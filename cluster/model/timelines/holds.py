@@ -1,8 +1,9 @@
 """Holds, which keep the receipt of a `work.key` for as long as its work can come again (*pure*).
 
 A hold names the items that say so, see `consumers/positions.py`. It goes with its request into the entry and
-the receipt, in pieces that have the size of ids (`timelines/id_kinds.py`). Nobody has to renew it, so it outlasts a stop of
-the workers or of the cluster. When the receipt would expire, each replica reads those items (`storage/hold_checks.py`).
+the receipt, in pieces that have the size of ids (`timelines/id_kinds.py`). Nobody has to renew it, so it outlasts a
+stop of the workers or of the cluster. When the receipt would expire, each replica reads those items
+(`storage/hold_checks.py`).
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class Hold(msgspec.Struct, array_like=True, frozen=True):
     extent: Annotated[bytes, EXTENTS] = b""
 
     def listed(self) -> bytes:
-        """Return the ids that stand for it, in one string."""
+        """Encode the hold as request ids of 16 bytes, joined."""
         fields = msgspec.structs.astuple(self)
         data = _encode(fields if self.extent else fields[:-1]) + _END
         data += bytes(-len(data) % _PIECE_BYTES)

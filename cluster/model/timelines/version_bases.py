@@ -1,8 +1,9 @@
 """Keeps the versions that are given after a restore apart from all that were given before it (*pure*).
 
-A restore keeps most versions of its backup (`backup/restore/new_versions.py`), and sets a *base*: the time, in microseconds. No
-timeline takes a write in each microsecond, so the base is above every version that the lost cluster has given. The next
-write of a timeline below the base, even of one that was never written, *jumps* to base + 1 (`replica/state/jumps.py`).
+A restore keeps most versions of its backup (`backup/restore/new_versions.py`), and sets a *base*: the time, in
+microseconds. No timeline takes a write in each microsecond, so the base is above every version that the lost cluster
+has given. The next write of a timeline below the base, even of one that was never written, *jumps* to base + 1
+(`replica/state/jumps.py`).
 
 Proposers need not agree on the base, so it can be raised at any time: a jump is part of the value that is chosen.
 """

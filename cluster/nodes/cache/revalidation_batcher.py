@@ -63,7 +63,7 @@ class RevalidationBatcher:
         max_batches: int,
         stall_s: float,
     ) -> None:
-        """`revalidate` starts a revalidation, and calls back once with the pages that are not revalidated; it raises nothing."""
+        """`revalidate` starts one, and calls back once with the pages that it could not confirm; it raises nothing."""
         self._revalidate = revalidate
         self._parallel = parallel
         self._batch_pages = batch_pages

@@ -35,7 +35,7 @@ BYTE_US = 0.003  # to read, send and receive one byte of an answer
 
 
 class SlowNodes:
-    """Implements `Transport`: the connection to the storage nodes of a `ModelGroup`, which are `times` slower than usual.
+    """Implements `Transport`: it reaches the storage nodes of a `ModelGroup`, which are `times` slower than usual.
 
     `asked`: number of timelines requested, by kind of request. `silent`: nodes that do not answer. `busy_s`: total
     working time of all nodes.

@@ -10,7 +10,7 @@ A script is a text file of blocks: commands, a line `----`, and the resulting ev
 `Interpreter.run` executes one command on a `ManualGroup` and returns the events (a script has `ok` if there are
 none). Commands:
 
-    cluster [replicas=3] [ids=128] [keep=256] [transfer=1048576]      start a group (W, log entries kept, bytes an installment)
+    cluster [replicas=3] [ids=128] [keep=256] [transfer=1048576]      start a group (W, entries kept, installment bytes)
     write rN OWNER@TIME[:ID]=VALUE ... id=REQUEST [seen=V] [if=V] [timeout=2s]
     delete rN OWNER@TIME[:ID] ... id=REQUEST ...      wipe rN OWNER id=REQUEST ...
     append rN OWNER VALUE ... id=REQUEST ...          the store's clock always says 10

@@ -279,7 +279,7 @@ class BlockReader:
                 rounds, pause_s = rounds + 1, pause_s * 2
 
     def _note_silence(self, attempt: _Attempt) -> None:
-        """Record that a read has failed, unless its group has answered this or any other one meanwhile."""
+        """Count a failed read against its cold group, unless the group has answered any read since this one began."""
         group, file = self._group_of(attempt.ref), attempt.ref.file
         if group in self._outages.doubted and self._silences[group].file != file:
             file = ""

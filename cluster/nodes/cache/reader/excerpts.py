@@ -124,7 +124,7 @@ class ExcerptReader:
                 page.label = pack_label(timeline_digest(timeline, seed), page.version, *hashes, priority)
 
     def _horizon_hashes(self, found: dict[Place, CachedPage], answers: list[_Answer]) -> dict[bytes, list[int]]:
-        """Return for each newest excerpt the hashes of the replicas that have reported its horizon, 0 for the others."""
+        """Return for each newest excerpt the hashes of the replicas that have reported its horizon, 0 for others."""
         routing = self._planner.routing
         hashes: defaultdict[bytes, list[int]] = defaultdict(lambda: [0] * MAX_REPLICAS)
         for node, request, excerpts in answers:

@@ -334,7 +334,7 @@ class AcceptReceiver:
 
 
 class _ReceivedAcceptBatch(NamedTuple):
-    """An accept batch received from a peer: its timelines, their entries, and the timelines that were found in memory."""
+    """An accept batch from a peer: its timelines, their entries, and the timelines that were found in memory."""
 
     timelines: list[bytes]
     entries: list[int]

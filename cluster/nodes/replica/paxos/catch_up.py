@@ -57,7 +57,7 @@ class CatchUp:
     # ---- the sender's side
 
     def on_fetch(self, timeline: Timeline, sender: int, message: Fetch) -> None:
-        """Answer with entries, or with an installment of state if the log does not reach back far enough (never to 0)."""
+        """Answer with entries, or with an installment of state if the log does not reach back so far (never to 0)."""
         first = place_in_log(self.core, timeline, message.first - 1) + 1
         if first <= timeline.floor and first <= timeline.chosen:
             self._send_state(timeline, sender, message)

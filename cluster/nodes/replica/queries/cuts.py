@@ -76,7 +76,7 @@ class FrozenReplica:
                 self._is_chosen(live, entry, decode_record(row))
 
     def _with_subject(self, answer: Slices[T]) -> Slices[tuple[T, int]]:
-        """Return an answer, which waits for no flush. The replica blames an error on the timeline that was read."""
+        """Run a query on frozen rows, which waits for no flush. An error quarantines the timeline that it read."""
         core = self._core
         try:
             return (yield from answer), 0

@@ -176,7 +176,7 @@ class Receipts:
     def restore(
         self, timeline: bytes, request_ids: Iterable[tuple[int, list[bytes]]], rows: Iterable[tuple[bytes, bytes]]
     ) -> None:
-        """Make receipts from an installment of a backup's state, for its last entries that have aliases and still have items.
+        """Make receipts from an installment of a backup's state, for its last entries with aliases and items.
 
         Work that was under way during the backup comes again, and its `OnceKey` must find what it wrote then.
         """

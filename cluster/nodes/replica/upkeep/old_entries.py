@@ -7,8 +7,8 @@ Each timeline that has changed is *visited* when the change is old (`trim_queue.
 2. drops old tombstones and deleted spans below all live items, unless blocks hold items of the timeline. `wiped` takes
    their place: it also hides the rows of a block that was read before the deletions, and is linked later;
 3. deletes the old log records up to `floor`. `forgotten` keeps the greatest stamp of their request ids
-   (`timelines/id_kinds.py`), and `deletions` where they have deleted (`past_deletions.py`). In a purge, the young records
-   of a deleted timeline lose their item keys;
+   (`timelines/id_kinds.py`), and `deletions` where they have deleted (`past_deletions.py`). In a purge, the young
+   records of a deleted timeline lose their item keys;
 4. settles an old entry that is still open.
 
 So an entry stays available to watchers as long as all its items, and those of later entries, exist. A timeline without

@@ -128,7 +128,7 @@ class BucketDigest:
 
     @property
     def work(self) -> int:
-        """What it takes to read all this, in small rows."""
+        """The cost of reading what the digest covers, counted in small rows."""
         return self.rows + self.timelines + self.nbytes // _ROW_BYTES
 
     def digest(self) -> bytes:
@@ -211,7 +211,7 @@ class Restores:
         return timeline.last_write_batch
 
     def _came_before(self, timeline: Timeline, installment: TimelineState) -> bool:
-        """Return whether an installment is a duplicate (never the first one): a caller without a response resends it."""
+        """Return whether an installment is a duplicate (never the first): a caller without a response resends it."""
         if not installment.before:
             return False
         known = self._installments.get(timeline.key)
@@ -240,7 +240,7 @@ class Restores:
     def _write(
         self, timeline: Timeline, state: IncomingState, rows: list[_Row], receipts: bytes | None, *, is_last: bool
     ) -> None:
-        """Put rows straight in their places: they are invisible until the last installment gives the timeline its version."""
+        """Put rows straight in their places: they are hidden until the last installment sets the version."""
         _require_unused(timeline)
         if receipts is None:
             self._core.receipts.restore(timeline.key, state.request_ids, rows)

@@ -1,4 +1,4 @@
-"""Which cluster writes backups to a folder: the holder among its family (`families.py`), and no copy of it.
+"""Decides whether this cluster may write backups to a folder: only a family's holder (`families.py`), not its copy.
 
 A copy of a data folder has the cluster's id and `backup.uri`: its backups would become the latest, and its pruning
 would remove the original's. So a file beside the backups has the `folders_token` of the first one that wrote there.

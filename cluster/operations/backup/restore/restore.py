@@ -526,6 +526,7 @@ def _require_no_rebalancing(rebalancing: Rebalancing | None) -> None:
     """Raise InvalidRequest while buckets move between storage groups."""
     if rebalancing is not None and rebalancing.is_under_way:
         raise InvalidRequest(
-            f"the number of storage groups is changing between {rebalancing.low} and {rebalancing.high}: restore the backup when "
+            f"the number of storage groups is changing between {rebalancing.low} and {rebalancing.high}: "
+            "restore the backup when "
             "that is done; `timetier scale status` shows the progress"
         )

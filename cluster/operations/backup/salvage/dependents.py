@@ -1,4 +1,4 @@
-"""Repairs what depends on the timelines whose loss was accepted (`admin/losses.py`). *Pure* (scripts, see `effects.py`).
+"""Repairs what depends on timelines whose loss was accepted (`admin/losses.py`). *Pure* (scripts, see `effects.py`).
 
 Such a timeline has a version above all earlier ones. It may lack any item, or have an older one in its place. This is
 for a running cluster what `salvage.py` is for a backup. Each step may be repeated, and needs no other to succeed.

@@ -63,7 +63,8 @@ def test_neither_the_first_read_of_a_process_nor_its_first_write_imports_pandas(
     block.write_bytes(message_of(batch_of(rows_of(random.Random(8), 30), SCHEMA)))
     program = (
         "import sys; from pathlib import Path; from timetier.cluster.model.blocks.block import SCHEMA, decode_block;"
-        "from timetier.cluster.model.blocks.ipc_file import tail_of; from timetier.cluster.model.blocks.rows import batch_of;"
+        "from timetier.cluster.model.blocks.ipc_file import tail_of; "
+        "from timetier.cluster.model.blocks.rows import batch_of;"
         f"block = decode_block(Path({str(block)!r}).read_bytes());"
         "assert block.rows_of(b'o00001')[0] and block.columns_of(b'o00001') and len(block.all_rows()) == 30;"
         "assert len(batch_of(block.all_rows(), SCHEMA)) == 30 and tail_of(SCHEMA, [], {});"

@@ -1,4 +1,4 @@
-"""How a cache node fetches the excerpts of feeds: what feeds share, what it costs in memory, and when it does without."""
+"""How a cache node fetches the excerpts of feeds: what feeds share, its cost in memory, and when it does without."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A run with a subtask for each cold group: a group that is down holds up only its own work, and old tasks are fenced."""
+"""A run with a subtask for each cold group: a group that is down holds up only its own work; old tasks are fenced."""
 
 from __future__ import annotations
 

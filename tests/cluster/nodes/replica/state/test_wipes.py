@@ -201,7 +201,7 @@ def test_a_bucket_with_many_wiped_timelines_and_many_links_holds_its_replica_for
         longest_s = max(longest_s, time.thread_time() - began_s)
         if not goes_on:
             break
-    assert longest_s < 0.1, "it was half a second"
+    assert longest_s < 0.1, "one step must not hold up the event loop"
 
 
 def test_to_ask_for_the_wiped_timelines_of_a_bucket_costs_nothing_for_those_of_others() -> None:
@@ -215,7 +215,7 @@ def test_to_ask_for_the_wiped_timelines_of_a_bucket_costs_nothing_for_those_of_o
     began_s = time.thread_time()
     for _ in range(100):
         assert wipes.tables_of(ALICE[:4]) == [b"t"]
-    assert time.thread_time() - began_s < 0.5, "it was two seconds"
+    assert time.thread_time() - began_s < 0.5, "the cost must not grow with the wipes of other buckets"
 
 
 def replace_versions(link: Link, carried: list[Carried]) -> Link:
