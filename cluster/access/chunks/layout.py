@@ -1,12 +1,7 @@
 """Migration: the old format of a large value, a short item that refers to *chunks*, also items (*pure*).
 
 Releases up to 0.2 wrote it. `heads.py` recognises it, so that writes in this form are refused, and no reader is given
-it. The migration is in the files named `chunk_*.py`, each in the layer that needs it:
-
-- `chunks/joining.py` joins the rows of an old export or backup before they are written.
-- `chunks/conversion.py` converts what is stored. A reader that meets chunks runs it, and reads again.
-- `sink/chunks/migration.py` runs it for the whole cluster: at its start, after a restore, and in the sink. It follows
-  the notes (`chunks/notes.py`) of a search (`sink/chunks/search.py`, `replica/queries/chunk_search.py`).
+it.
 
 Chunks are immutable. They have the same timeline and timestamp as their item, and sort directly above it. Chunk 0 is
 empty and is written first. A writer *commits* by writing the reference, conditional on a version at which chunk 0 still

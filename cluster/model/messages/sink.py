@@ -71,7 +71,7 @@ class Scanned(Message):
 
 
 class AskChunks(Message):
-    """Request for the timelines with a row that is a chunk or a reserved place (`chunks/layout.py`), from `cursor` on."""
+    """Request for the timelines with a row that is a chunk or a reserved place (`heads.py`), from `cursor` on."""
 
     cursor: bytes
 

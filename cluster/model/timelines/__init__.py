@@ -1,7 +1,7 @@
 """What a timeline contains, and how that is encoded. All tiers and the client share these pure modules.
 
-- Items: `packed_items.py`; large values: `heads.py`, and their earlier form in `chunks/layout.py`.
-- Deleted spans: `deleted_spans.py`. Protection against late and repeated writes: `fences.py`, `timelines/id_kinds.py`.
+- Items: `packed_items.py`; large values: `heads.py`.
+- Deleted spans: `deleted_spans.py`. Protection against late and repeated writes: `fences.py`, `id_kinds.py`.
 - What the receipt of a `work.key` also has: `holds.py`, `extents.py`.
 - The store's own timelines: `internal.py`, and which of them a backup has: `backed_up.py`. The rows of one:
   `revocation_rows.py`.

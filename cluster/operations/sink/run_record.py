@@ -18,7 +18,7 @@ The record also lists what the next run has to check, so that it need not compar
   `overflowed`: files may have been lost without a note.
 - `horizons`: by table, the retention horizon that every bucket has reached (`horizons.py`).
 - `erasure`: how far deleted values are erased from cold files (`erasure.py`).
-- `chunk_search`: the last step done in the search for chunks of earlier releases (`chunk_search.py`), 0 for none.
+- `chunk_search`: the last step done in the search for chunks of earlier releases (`chunks/search.py`), 0 for none.
 - `leaks`: when files may have leaked into an object store, and when they were looked for. Absent on disks.
 - `turns`: by period in milliseconds, when each cohort was last completed, or 0 (`cohorts.py`).
 - `merges`: the buckets that are yet to be searched for windows to merge (`window_merger.py`).

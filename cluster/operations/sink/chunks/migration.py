@@ -1,6 +1,6 @@
 """Migration: converts all values in chunks that a cluster has stored (`chunks/layout.py`). *Pure*.
 
-It reads only the timelines that notes name (`chunks/notes.py`, `chunk_search.py`). That is done when a cluster or
+It reads only the timelines that notes name (`chunks/notes.py`, `search.py`). That is done when a cluster or
 a local store starts, and after a restore. Each run of the sink does it too, since erasure relies on it.
 """
 
