@@ -24,13 +24,24 @@ from timetier.cluster.model import messages
 from timetier.cluster.model.messages import Message
 from timetier.cluster.model.placement.topology import Topology
 
+from .disk import SimIdentity
 from .network import SimTransport
 
 source = Path(__file__).parents[3]
 """The folder of the earlier package. Set it before the first run; by default this release takes both parts."""
 
 _NAME = "timetier.earlier"  # below the package, so that its log lines reach the trace
-_PARAMETERS = {"transport": "carrier"}  # their names here, and there
+_FORMER_NAMES = (  # attributes that the simulation uses: module and class, the name here, and that in 0.9
+    ("api.client.store", "AsyncStore", "transport", "carrier"),
+    ("nodes.storage.service", "StorageService", "_life_cycle", "_life"),
+    ("nodes.replica.state.replica_state", "ReplicaState", "boot_id", "life"),
+    ("nodes.replica.state.replica_state", "ReplicaState", "boot_ids", "lives"),
+    ("nodes.replica.replica", "Replica", "boot_ids", "lives"),
+    ("nodes.replica.state.version_cache", "CacheOwner", "boot_id", "life"),
+    ("nodes.replica.upkeep.handover", "Handover", "rebalancing", "growth"),
+    ("model.placement.topology", "Topology", "rebalancing", "growth"),
+    ("model.placement.topology", "Topology", "cold_rebalancing", "cold_growth"),
+)
 _PROGRAMS = (
     *("nodes.storage.service", "nodes.cache.service", "nodes.cold.service", "nodes.cold.object_service"),
     "api.client.store",
@@ -59,6 +70,19 @@ def _load() -> None:
             if isinstance(kind, type) and (issubclass(kind, Exception) or _is_batch(kind)):
                 twin = twins.get(kind.__module__) or sys.modules.get(kind.__module__.replace(_NAME, "timetier"))
                 setattr(loaded, name, Batch if _is_batch(kind) else getattr(twin, kind.__name__, kind))
+    if _has_former_names():
+        for home, owner, here, there in _FORMER_NAMES:
+            setattr(getattr(module(home), owner), here, _alias(there))
+        for here, there in (("boot_number", "life_number"), ("begin_boot", "begin_life")):  # 0.9 gets this object
+            setattr(SimIdentity, there, _alias(here))
+
+
+def _has_former_names() -> bool:
+    return (source / "cluster/carriers").is_dir()
+
+
+def _alias(name: str) -> property:
+    return property(lambda self: getattr(self, name), lambda self, value: setattr(self, name, value))
 
 
 def _is_batch(kind: type) -> bool:
@@ -82,7 +106,9 @@ class EarlierRelease:
 
         class Translated(base):  # type: ignore[misc, valid-type]
             def __init__(self, *arguments: Any, **named: Any) -> None:
-                named = {_PARAMETERS.get(name, name): release.read(value) for name, value in named.items()}
+                named = {name: release.read(value) for name, value in named.items()}
+                if "transport" in named and _has_former_names():
+                    named["carrier"] = named.pop("transport")
                 super().__init__(*map(release.read, arguments), **named)
 
             async def handle(self, message: Any) -> Any:

@@ -81,8 +81,7 @@ class _Scanner:
         def read(run: Run) -> list[dict[str, Any]]:
             shape = module("access.datasets.dataset").DatasetColumns(access.policy, text=False, times=False)
             scan = scans.TableScan(access._replace(list_timelines=listing), run, shape)
-            transport = store.transport if hasattr(store, "transport") else store.carrier  # as in 0.9
-            scan.source = scans.BlockSource(store.view, transport, run, TABLE.encode(), host="no node's")
+            scan.source = scans.BlockSource(store.view, store.transport, run, TABLE.encode(), host="no node's")
             return [row for batch in scan.stored(scans.Selection(None, *times)) for row in batch.to_pylist()]
 
         world, scans = self._world, module("access.datasets.whole_table")
