@@ -46,9 +46,10 @@ def check(server: web.Server) -> None:
 
 def check_tls(context: ssl.SSLContext) -> None:
     """Raise ConfigError unless this Python's asyncio leads from a transport with TLS to the one beneath it."""
+    no_waiter: Any = None
     try:
         protocol: Any = asyncio.sslproto.SSLProtocol(
-            asyncio.get_running_loop(), asyncio.Protocol(), context, None, server_side=True
+            asyncio.get_running_loop(), asyncio.Protocol(), context, no_waiter, server_side=True
         )
         with closing(protocol._get_app_transport()) as transport:
             _ = transport._ssl_protocol._transport

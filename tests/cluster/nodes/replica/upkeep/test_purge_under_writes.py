@@ -181,7 +181,7 @@ def verify_beside(deletion: tuple[int, bytes]) -> None:
     group.rewrite(b"stays", at=100)
     group.run(0.1)
     node: Any = SimpleNamespace(name=str(THIRD), peers=lambda: {FIRST: str(FIRST), SECOND: str(SECOND)})
-    check, record = CopyCheck(node, boot_id=node, steps=node), CopyRecord(SECOND, 1, 0, unproven={ALICE: False})
+    check, record = CopyCheck(node, life_cycle=node, steps=node), CopyRecord(SECOND, 1, 0, unproven={ALICE: False})
 
     def carry_out(effect: list[Call] | Sleep) -> Any:
         assert isinstance(effect, list) and group.chosen(FIRST) < 100, "the comparison does not end"
