@@ -175,17 +175,9 @@ class DiskLanes:
         """Start work as `DiskLane.start`, on a disk's lane."""
         return self._lanes[disk].start(work)
 
-    def tick(self, disk: int) -> int:
-        """Count a tick as `DiskLane.tick`, on a disk's lane."""
-        return self._lanes[disk].tick()
-
     def of(self, disk: int) -> DiskLane:
         """Return the lane of a disk."""
         return self._lanes[disk]
-
-    def release(self, disk: int, reason: Unavailable) -> None:
-        """Release a disk's lane as `DiskLane.release`."""
-        self._lanes[disk].release(reason)
 
     async def close(self) -> None:
         """Close all lanes as `DiskLane.close`."""

@@ -10,25 +10,20 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 
 from ...base.status.cold import DiskStatus, RebuildStatus
 from ...base.status.nodes import DiskDelay
 from ...base.support.backoff import Backoff
-from ...base.support.counters import Counters
 from ...base.support.formatting import seconds
-from ...base.support.task_runner import TaskRunner
 from ...errors import InvalidRequest, TimeTierError, Unavailable
-from ...infra.scripting.rate_limits import TokenBucket
-from ...infra.transports.base import Transport
 from ...model.messages import DiskList, DiskReplace, DiskRetry, Disks, Files, Pong, pack_i64
 from ...model.messages.cold import DISK_ABSENT, DISK_FAILED, DISK_REPLACING, DISK_SERVES
 from .base_service import listing_of
+from .context import ColdContext
 from .disk import OPENING, RETRY_AFTER_S, STATES, Disk
 from .disk_lanes import DiskLanes
-from .file_store import FileStore
 from .rebuild import WAITING, Rebuild, files_of
 
 TICK_S = 1.0
@@ -45,45 +40,20 @@ class DiskManager:
     `on_whole`: called when all disks serve after some were filled, or after the start of a node that was lost.
     """
 
-    def __init__(
-        self,
-        name: str,
-        store: FileStore,
-        reads: DiskLanes,
-        writes: DiskLanes,
-        upkeep: DiskLanes,
-        transport: Transport,
-        counters: Counters,
-        tasks: TaskRunner,
-        *,
-        peers: Callable[[], Sequence[str]],
-        bucket: TokenBucket,
-        timeout_s: float,
-        clock: Callable[[], float] = time.monotonic,
-        wall_s: Callable[[], float] = time.time,
-        on_whole: Callable[[], None] = lambda: None,
-    ) -> None:
-        self.name = name
-        self._store = store
-        self._reads = reads
-        self._writes = writes
-        self._lanes = (reads, writes, upkeep)
-        self._transport = transport
-        self._counters = counters
-        self._peers = peers
+    def __init__(self, node: ColdContext, timeout_s: float, on_whole: Callable[[], None]) -> None:
+        self._node = node
+        self._store = node.store
+        self._reads = node.reads
+        self._writes = node.writes
         self._timeout_s = timeout_s
-        self._clock = clock
-        self._wall_s = wall_s
         self._on_whole = on_whole
-        self._bucket = bucket
         self._rebuilds: dict[int, Rebuild] = {}
         self._disks_changed = asyncio.Event()
-        self._tasks = tasks
         self._ticks = 0
         self._replacing = asyncio.Lock()
         self._replaced: Counter[int] = Counter()  # how often, by ordinal
         self._erasing: int | None = None  # ordinal of a disk that is about to be erased
-        store.on_failure = lambda: counters.add("disk_failures")
+        node.store.on_failure = lambda: node.counters.add("disk_failures")
 
     # ------------------------------------------------------------ start
 
@@ -93,16 +63,16 @@ class DiskManager:
         Raises Unavailable; InvalidRequest if it is unknown which disks there should be.
         """
         await self._writes.run(lambda: self._store.begin(lost=lost))
-        opening = [self._tasks.spawn("disk-open", self._open(disk, lost=lost)) for disk in self._store.disks]
+        opening = [self._node.tasks.spawn("disk-open", self._open(disk, lost=lost)) for disk in self._store.disks]
         await asyncio.wait(opening, timeout=self._timeout_s)
-        self._tasks.repeat("disk-monitor", self._monitor, after_s=TICK_S, backoff=Backoff(TICK_S, TICK_S))
-        self._tasks.repeat("disk-rebuilds", self._begin_rebuilds, wake=self._disks_changed)
+        self._node.tasks.repeat("disk-monitor", self._monitor, after_s=TICK_S, backoff=Backoff(TICK_S, TICK_S))
+        self._node.tasks.repeat("disk-rebuilds", self._begin_rebuilds, wake=self._disks_changed)
 
     async def _open(self, disk: Disk, *, lost: bool) -> None:
         try:
             await self._writes.run(lambda: self._store.open_disk(disk), disk=disk.ordinal)
         except TimeTierError as error:
-            logger.error("%s: disk %d was not opened: %s", self.name, disk.ordinal, error.message)
+            logger.error("%s: disk %d was not opened: %s", self._node.name, disk.ordinal, error.message)
         self._disks_changed.set()
         if lost:  # the node may have crashed between the last file and its report
             self._report_if_whole()
@@ -114,13 +84,13 @@ class DiskManager:
         for disk in self._store.disks:
             self._check_for_hang(disk)
             if self._ticks % MEASURE_TICKS == 0 and disk.readable:
-                self._tasks.spawn("disk-space", self._measure(disk))
+                self._node.tasks.spawn("disk-space", self._measure(disk))
         return TICK_S
 
     def _check_for_hang(self, disk: Disk) -> None:
         """Take out a disk that hangs, and fail the requests that wait for it, even if it has failed before."""
-        read_s = TICK_S * self._reads.tick(disk.ordinal)
-        write_s = TICK_S * self._writes.tick(disk.ordinal)
+        read_s = TICK_S * self._reads.of(disk.ordinal).tick()
+        write_s = TICK_S * self._writes.of(disk.ordinal).tick()
         if read_s <= self._timeout_s and write_s <= WRITE_TIMES * self._timeout_s:
             return
         disk.fail(f"it hangs: no answer for {seconds(max(read_s, write_s))}")
@@ -130,7 +100,7 @@ class DiskManager:
         try:
             await self._writes.run(lambda: self._store.measure(disk), disk=disk.ordinal)
         except TimeTierError as error:
-            logger.info("%s: can't measure the free space of disk %d: %s", self.name, disk.ordinal, error.message)
+            logger.info("%s: can't measure the free space of disk %d: %s", self._node.name, disk.ordinal, error.message)
 
     # ------------------------------------------------------------ reporting
 
@@ -141,11 +111,11 @@ class DiskManager:
     def status(self) -> list[DiskStatus]:
         """Return the state of each disk, ready for JSON."""
         disks = self._store.disks
-        self._counters.set("disks_out", sum(disk.state != DISK_SERVES for disk in disks))
+        self._node.counters.set("disks_out", sum(disk.state != DISK_SERVES for disk in disks))
         sizes = [(disk.free_bytes, disk.size_bytes) for disk in disks if disk.state == DISK_SERVES and disk.size_bytes]
         if sizes:
             free, size = map(sum, zip(*sizes, strict=True))
-            self._counters.set("disk_free_share", round(free / size, 4))
+            self._node.counters.set("disk_free_share", round(free / size, 4))
         return [self._status_of(disk) for disk in disks]
 
     def _status_of(self, disk: Disk) -> DiskStatus:
@@ -198,8 +168,8 @@ class DiskManager:
         serving = [disk for disk in self._store.disks if disk.state == DISK_SERVES]
         reads = [self._reads.of(disk.ordinal).times.status(disk.folder, "reads") for disk in serving]
         writes = [self._writes.of(disk.ordinal).times.status(disk.folder, "writes") for disk in serving]
-        self._counters.set("disk_read_delay_s", max([one["seconds"] for one in reads], default=0.0))
-        self._counters.set("disk_write_delay_s", max([one["seconds"] for one in writes], default=0.0))
+        self._node.counters.set("disk_read_delay_s", max([one["seconds"] for one in reads], default=0.0))
+        self._node.counters.set("disk_write_delay_s", max([one["seconds"] for one in writes], default=0.0))
         return reads + writes
 
     def read_delay_us(self) -> int:
@@ -254,27 +224,27 @@ class DiskManager:
                 self._replaced[ordinal] += 1
             finally:
                 self._erasing = None
-        logger.warning("%s: disk %d is replaced and filled from the other replicas", self.name, ordinal)
-        self._counters.add("disks_replaced")
+        logger.warning("%s: disk %d is replaced and filled from the other replicas", self._node.name, ordinal)
+        self._node.counters.add("disks_replaced")
         self._disks_changed.set()
         return Pong()
 
     def _release(self, disk: Disk) -> None:
         """Release threads that hang on a disk that is out."""
         if not disk.readable:
-            for lanes in self._lanes:
-                lanes.release(disk.ordinal, disk.out())
+            for lanes in (self._reads, self._writes, self._node.upkeep):
+                lanes.of(disk.ordinal).release(disk.out())
 
     async def _require_peer(self, disk: Disk) -> None:
         """Raise InvalidRequest unless other replicas have the files that are to be removed here."""
         reasons = []
         elsewhere: set[str] = set()
-        for peer in self._peers():
+        for peer in self._node.peers():
             try:
-                elsewhere.update(name for name, _, _ in await files_of(self._transport, peer, disk.ordinal))
+                elsewhere.update(name for name, _, _ in await files_of(self._node.transport, peer, disk.ordinal))
             except TimeTierError as error:
                 reasons.append(f"{peer}: {error.message}")
-        if len(reasons) == len(self._peers()):
+        if len(reasons) == len(self._node.peers()):
             raise InvalidRequest(
                 f"disk {disk.ordinal} is not erased: no other replica has that disk in service, so nothing could be "
                 f"copied back ({'; '.join(reasons) or 'there is no other replica'})"
@@ -293,21 +263,9 @@ class DiskManager:
         for disk in self._store.disks:
             known = self._rebuilds.get(disk.ordinal)
             if disk.state == DISK_REPLACING and disk.marker is not None and (known is None or known.disk is not disk):
-                rebuild = self._rebuilds[disk.ordinal] = self._rebuild_for(disk)
-                self._tasks.spawn("disk-fill", self._fill(rebuild))
+                rebuild = self._rebuilds[disk.ordinal] = Rebuild(self._node, disk)
+                self._node.tasks.spawn("disk-fill", self._fill(rebuild))
         return math.inf
-
-    def _rebuild_for(self, disk: Disk) -> Rebuild:
-        return Rebuild(
-            self._store,
-            disk,
-            self._transport,
-            self._writes,
-            self._bucket,
-            peers=self._peers,
-            clock=self._clock,
-            wall_s=self._wall_s,
-        )
 
     async def _fill(self, rebuild: Rebuild) -> None:
         disk = rebuild.disk
@@ -315,12 +273,12 @@ class DiskManager:
             await rebuild.run()
         except Exception as error:  # any error must be visible
             disk.fail(f"it can't be filled: {error}")
-            logger.exception("%s: disk %d can't be filled", self.name, disk.ordinal)
-        self._counters.add("files_rebuilt", rebuild.copied)
+            logger.exception("%s: disk %d can't be filled", self._node.name, disk.ordinal)
+        self._node.counters.add("files_rebuilt", rebuild.copied)
         if disk.state != DISK_SERVES:
             return
-        self._counters.add("disks_rebuilt")
-        logger.warning("%s: disk %d is filled: %d files", self.name, disk.ordinal, rebuild.progress.files_done)
+        self._node.counters.add("disks_rebuilt")
+        logger.warning("%s: disk %d is filled: %d files", self._node.name, disk.ordinal, rebuild.progress.files_done)
         self._report_if_whole()
 
     def _report_if_whole(self) -> None:

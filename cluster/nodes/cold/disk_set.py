@@ -144,7 +144,7 @@ class DiskSet:
         if marker is None:
             marker = self._format(disk, slot)
         if slot.pending != NOTHING or slot.disk_id != marker.disk_id:
-            self._settle(disk.ordinal, marker.disk_id)
+            self._note(disk.ordinal, DiskSlot(marker.disk_id))
         self._require_in_service(disk)
         self._files.claim_disk(disk.folder, marker.disk_id)
         disk.marker = marker
@@ -255,9 +255,6 @@ class DiskSet:
         report_progress()
         if disk.state == DISK_FAILED:
             raise OSError(errno.ECANCELED, "it was taken out of service meanwhile")
-
-    def _settle(self, ordinal: int, disk_id: str) -> None:
-        self._note(ordinal, DiskSlot(disk_id))
 
     def _note(self, ordinal: int, slot: DiskSlot) -> None:
         with self._lock:

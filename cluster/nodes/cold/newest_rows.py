@@ -14,15 +14,15 @@ from functools import partial
 
 import msgspec
 
-from ...base.support.counters import Counters
 from ...errors import Corrupt, InvalidRequest, TimeTierError, Unavailable
 from ...infra.transports.base import Reply
 from ...model.blocks.block import checksum
 from ...model.blocks.block_cache import BlockCache
 from ...model.blocks.open_block import OpenBlock
 from ...model.messages import AskNewestRows, BlockRead, NewestRows, RowColumns
-from .disk_lanes import DiskLanes, count_accesses
-from .file_store import MAX_CACHED_BYTES, FileStore
+from .context import ColdContext
+from .disk_lanes import count_accesses
+from .file_store import MAX_CACHED_BYTES
 
 DEADLINE_S = 0.02
 SLOW_S = 0.002  # for a read. Beside that, a message for each block costs little, and can be sent earlier.
@@ -57,25 +57,17 @@ class _Request:
 
 
 class NewestRowsReader:
-    """`threads`: of each of the `lanes`. `note_disk`: gets the start and the end of each job, by `clock`."""
+    """`threads`: of each lane for reads. `note_disk`: gets the start and the end of each job, by the node's clock."""
 
     def __init__(
-        self,
-        files: FileStore,
-        lanes: DiskLanes,
-        threads: int,
-        blocks: BlockCache[OpenBlock],
-        counters: Counters,
-        *,
-        clock: Callable[[], float],
-        note_disk: Callable[[float, float], None],
+        self, node: ColdContext, threads: int, blocks: BlockCache[OpenBlock], note_disk: Callable[[float, float], None]
     ) -> None:
-        self._files = files
-        self._lanes = lanes
+        self._files = node.store
+        self._lanes = node.reads
         self._threads = threads
         self._blocks = blocks
-        self._counters = counters
-        self._clock = clock
+        self._counters = node.counters
+        self._clock = node.clock
         self._note_disk = note_disk
         self._latencies_s: dict[int, float] = {}  # by disk, as last known: an idle one is as slow as it was
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from ...base.status.cold import FailingRepair, FileChecks, ScrubStatus
 from ...base.support.counters import Counters
@@ -25,26 +26,18 @@ _SHOWN = 5
 logger = logging.getLogger(__name__)
 
 
+@dataclass(eq=False)
 class ObjectScrubber:
     """The scrubber of one node."""
 
-    def __init__(
-        self,
-        name: str,
-        files: ObjectFiles,
-        damage: DamageRecord,
-        counters: Counters,
-        tasks: TaskRunner,
-        wall_s: Callable[[], float],
-    ) -> None:
-        self._damage = damage
-        self._name = name
-        self._files = files
-        self._counters = counters
-        self._wall_s = wall_s
-        self._now: ScrubRound | None = None
-        self._last: ScrubRound | None = None
-        self._tasks = tasks
+    _name: str
+    _files: ObjectFiles
+    _damage: DamageRecord
+    _counters: Counters
+    _tasks: TaskRunner
+    _wall_s: Callable[[], float]
+    _now: ScrubRound | None = None
+    _last: ScrubRound | None = None
 
     def begin(self, mb_per_s: float) -> None:
         """Start a round, or continue the current one, at this rate; 0 for the usual one."""

@@ -15,19 +15,18 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import TypeVar, cast
 
 from ...base.status.cold import RebuildStatus
 from ...base.support.backoff import Backoff
 from ...errors import Corrupt, TimeTierError, Unavailable
-from ...infra.scripting.rate_limits import TokenBucket
 from ...infra.transports.base import Transport
 from ...model.messages import DiskList, Files, raise_failure, unpack_i64
 from ...model.messages.cold import DISK_REASON, DISK_REPLACING
+from .context import ColdContext
 from .disk import Disk
-from .disk_lanes import DiskLanes
 from .file_store import FileStore
 from .rate_limited_transport import RateLimitedTransport
 from .repair import MISSING, DiskWork, Gone, Repair, Repairer
@@ -79,34 +78,20 @@ class _FillingWork(DiskWork):
 
 
 class Rebuild:
-    """Fills `disk` of `store`. `peers`: returns the current names of the other replicas; `clock`: monotonic seconds."""
+    """Fills one `disk`."""
 
-    def __init__(
-        self,
-        store: FileStore,
-        disk: Disk,
-        transport: Transport,
-        lanes: DiskLanes,
-        bucket: TokenBucket,
-        *,
-        peers: Callable[[], Sequence[str]],
-        clock: Callable[[], float],
-        wall_s: Callable[[], float],
-    ) -> None:
+    def __init__(self, node: ColdContext, disk: Disk) -> None:
         self.disk = disk
         self.progress = RebuildProgress()
         self.copied = 0  # files
-        self._store = store
-        self._transport = transport
-        self._lanes = lanes
-        self._work = _FillingWork(store, lanes)
-        self._peers = peers
-        self._clock = clock
-        self._wall_s = wall_s
-        self._repairer = Repairer(RateLimitedTransport(transport, bucket, clock, self._count), peers=peers)
+        self._node = node
+        self._store = node.store
+        self._work = _FillingWork(node.store, node.writes)
+        transport = RateLimitedTransport(node.transport, node.copying, node.clock, self._count)
+        self._repairer = Repairer(transport, peers=node.peers)
         self._failed: Counter[str] = Counter()  # tries of files that are intact on no peer
         self._nbytes = 0
-        self._began_s = clock()
+        self._began_s = node.clock()
 
     async def run(self) -> None:
         """Fill the disk. Returns when it serves, or was taken out."""
@@ -116,7 +101,7 @@ class Rebuild:
                 copied, left = await self._pass()
                 if not copied and not left:
                     self.progress.phase = "done"
-                    await self._lanes.run(lambda: self._store.end_rebuild(self.disk), disk=self.disk.ordinal)
+                    await self._node.writes.run(lambda: self._store.end_rebuild(self.disk), disk=self.disk.ordinal)
                     return
             except TimeTierError as error:
                 self.progress.reason, copied = error.message, 0
@@ -147,7 +132,7 @@ class Rebuild:
             if size > self.disk.free_bytes:  # the peers would send most of it for nothing, in each pass
                 progress.reason = f"{name} has {size:,} bytes, {self.disk.free_bytes:,} are free: make room"
                 left += 1
-            elif await self._copy(name, self._wall_s() - age_s):
+            elif await self._copy(name, self._node.wall_s() - age_s):
                 progress.files_done += 1
                 progress.bytes_done += size
             elif self._failed[name] < MAX_TRIES:
@@ -164,7 +149,7 @@ class Rebuild:
         try:
             self.disk.require(filling=True)  # else it was replaced by a disk that is filled separately
             await self._repairer.restore(self._work, Repair.of_file(name), wanted)
-            await self._lanes.run(lambda: self._store.set_modified(name, modified_s), disk=self.disk.ordinal)
+            await self._node.writes.run(lambda: self._store.set_modified(name, modified_s), disk=self.disk.ordinal)
         except Gone:  # a peer may keep listing a file that it has lost: that alone does not justify another pass
             self._store.forget_away(self.disk, name)
             return True
@@ -190,10 +175,10 @@ class Rebuild:
         """
         found: dict[str, tuple[int, int]] = {}
         reasons = []
-        peers = self._peers()
+        peers = self._node.peers()
         for peer in peers:
             try:
-                for name, size, age_s in await files_of(self._transport, peer, self.disk.ordinal):
+                for name, size, age_s in await files_of(self._node.transport, peer, self.disk.ordinal):
                     known_age_s = found[name][1] if name in found else 0
                     found[name] = size, max(age_s, known_age_s)
             except TimeTierError as error:
@@ -206,7 +191,7 @@ class Rebuild:
         """Count a piece of a file received from a peer."""
         self._nbytes += nbytes
         self.progress.peer = peer
-        took_s = self._clock() - self._began_s
+        took_s = self._node.clock() - self._began_s
         self.progress.mb_per_s = round(self._nbytes / (1 << 20) / took_s, 1) if took_s > 0 else 0.0
 
 

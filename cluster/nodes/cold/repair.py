@@ -95,7 +95,7 @@ class DiskWork:
         except TimeoutError:
             error = Unavailable(f"disk {disk} did not respond in {seconds(timeout_s)}")
             if not self.store.disk(disk).readable:  # it was taken out: its thread may never return
-                self._lanes.release(disk, error)
+                self._lanes.of(disk).release(error)
             raise error from None
 
     async def on_file(self, file: str, work: Callable[[FileStore], T]) -> T:

@@ -15,8 +15,6 @@ import asyncio
 import json
 import logging
 import math
-import time
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -25,15 +23,13 @@ import msgspec
 
 from ...base.status.cold import FinishedRound, RunningRound, ScrubStatus
 from ...base.support.backoff import Backoff
-from ...base.support.counters import Counters
-from ...base.support.task_runner import TaskRunner
 from ...errors import Corrupt, TimeTierError
-from ...infra.transports.base import CallError, Transport
+from ...infra.transports.base import CallError
 from ...model.blocks.block import checksum
 from ...model.config import defaults
 from ...model.messages import FileList, unpack_i64
 from ...model.messages import Files as FilesAnswer
-from .disk_lanes import DiskLanes
+from .context import ColdContext
 from .file_layout import GUESSED_TAIL_BYTES, Piece, parts_to_read
 from .file_store import FileStore
 from .file_system import FileSystem, read_file, replace_file
@@ -132,103 +128,69 @@ class _ScrubState(msgspec.Struct):
 
 
 class Scrubber:
-    """Checks the files of one node. `reads`: the readers' lanes, which have priority. `lanes`: for its own disk work.
+    """Checks the files of one node.
 
     `share`: fraction of `every_s` after which the very first round begins. It differs between replicas, so that they
     are not busy at once.
     """
 
-    def __init__(
-        self,
-        name: str,
-        transport: Transport,
-        counters: Counters,
-        tasks: TaskRunner,
-        reads: DiskLanes,
-        lanes: DiskLanes,
-        repairs: RepairQueue,
-        settings: ScrubSettings,
-        *,
-        peers: Callable[[], list[str]],
-        share: float = 1.0,
-        clock: Callable[[], float] = time.monotonic,
-        wall_s: Callable[[], float] = time.time,
-    ) -> None:
-        """Create the scrubber. `clock`: monotonic seconds. `wall_s`: seconds since 1970."""
-        self.name = name
+    def __init__(self, node: ColdContext, repairs: RepairQueue, settings: ScrubSettings, share: float) -> None:
+        self._node = node
         self.settings = settings
-        self._transport = transport
-        self._counters = counters
-        self._reads = reads
-        self._lanes = lanes
         self._repairs = repairs
-        self._peers = peers
         self._share = share
-        self._clock = clock
-        self._wall_s = wall_s
         self._state = _ScrubState()
         self._found: set[RepairKey] = set()  # in the last round, and still to be repaired
-        self._store: FileStore | None = None
-        self._files: FileSystem | None = None
         self._asked = asyncio.Event()
         self._free_at = 0.0  # monotonic seconds from which on the rate allows more
         self._saved_at = 0.0
         self._began = (0.0, 0)  # monotonic seconds, and bytes done, when this process took up the round
         self._is_waiting = False
-        self._tasks = tasks
         self._is_started = self._has_saved_plan = False
 
-    async def start(self, store: FileStore, files: FileSystem) -> None:
-        """Start, and resume an unfinished round. `files`: where the state is stored, in the folder of `store`."""
-        self._store, self._files = store, files
+    async def start(self) -> None:
+        """Start, and resume an unfinished round."""
+        store, files = self._node.store, self._node.files
         try:
-            self._state = await self._lanes.run(lambda: _read_state(files, store.folder))
+            self._state = await self._node.upkeep.run(lambda: _read_state(files, store.folder))
         except (OSError, TimeTierError) as error:
-            logger.error("%s: the state of scrubbing can't be read: %s", self.name, error)
+            logger.error("%s: the state of scrubbing can't be read: %s", self._node.name, error)
         self._plan()
         self._repairs.on_end = self._repaired
         self._is_started = True
-        scrub, backoff = partial(self._scrub, DiskWork(store, self._lanes)), Backoff(_SAVE_EVERY_S, _SAVE_EVERY_S)
-        self._tasks.repeat(_TASK, scrub, wake=self._asked, backoff=backoff, within_s=_STEP_WITHIN_S)
+        scrub, backoff = partial(self._scrub, DiskWork(store, self._node.upkeep)), Backoff(_SAVE_EVERY_S, _SAVE_EVERY_S)
+        self._node.tasks.repeat(_TASK, scrub, wake=self._asked, backoff=backoff, within_s=_STEP_WITHIN_S)
 
     async def stop(self) -> None:
         """Save the progress, after the node's tasks have ended."""
         if self._is_started:
             await self._save()
 
-    def begin(self, mb_per_s: float = 0.0) -> bool:
-        """Start a round at once, at the configured rate or another.
-
-        Returns False if one is in progress: it continues at the given rate.
-        """
+    def begin(self, mb_per_s: float = 0.0) -> None:
+        """Start a round at once, or continue the one in progress, at the configured rate or another."""
         rate = mb_per_s or (0.0 if self.settings.mb_per_s else USUAL_MB_PER_S)
-        fresh = self._state.now is None
         if self._state.now is None:
-            self._state.now = ScrubRound(self._wall_s(), mb_per_s=rate)
+            self._state.now = ScrubRound(self._node.wall_s(), mb_per_s=rate)
         elif rate:
             self._state.now.mb_per_s = rate
         self._asked.set()
-        return fresh
 
     def status(self) -> ScrubStatus:
         """Return the progress of the current round, the figures of the last one, and when the next one begins."""
         state = self._state
-        files, nbytes = self._store.totals() if self._store is not None else (0, 0)
         now = state.now
+        idle = "waiting" if self.settings.mb_per_s else "off"
         figures: ScrubStatus = {
-            "state": ("paused" if self._is_waiting else "running") if now and self._rate() else self._idle_state(),
+            "state": ("paused" if self._is_waiting else "running") if now and self._rate() else idle,
             "mb_per_s_limit": self._rate(),
             "next_at": round(state.next_at, 3) if self.settings.mb_per_s else None,
             "last": state.last.figures() if state.last else None,
         }
         if now is not None:
-            figures["round"] = now.progress(files, nbytes, self._speed(now))
+            figures["round"] = now.progress(*self._node.store.totals(), self._speed(now))
         return figures
 
     # ------------------------------------------------------------ rounds
-
-    def _idle_state(self) -> str:
-        return "waiting" if self.settings.mb_per_s else "off"
 
     def _rate(self) -> float:
         now = self._state.now
@@ -237,11 +199,11 @@ class Scrubber:
     def _speed(self, now: ScrubRound) -> float:
         """Return the speed in MB/s of this process's part of the round."""
         began_s, before = self._began
-        return (now.nbytes - before) / max(self._clock() - began_s, 1e-3) / 1e6 if began_s else 0.0
+        return (now.nbytes - before) / max(self._node.clock() - began_s, 1e-3) / 1e6 if began_s else 0.0
 
     def _plan(self) -> None:
         """Set when the next round is due, also if the clock was set back meanwhile."""
-        now, every_s = self._wall_s(), self.settings.every_s
+        now, every_s = self._node.wall_s(), self.settings.every_s
         if not self._state.next_at:
             self._state.next_at = now + every_s * self._share
         self._state.next_at = min(self._state.next_at, now + every_s)
@@ -253,14 +215,14 @@ class Scrubber:
             await self._save()
         self._asked.clear()
         if self._state.now is None or not self._rate():
-            wait_s = self._state.next_at - self._wall_s() if self.settings.mb_per_s else math.inf
+            wait_s = self._state.next_at - self._node.wall_s() if self.settings.mb_per_s else math.inf
             if wait_s > 0:
                 return wait_s
             self.begin()
         try:
             await self._round(work)
         except TimeTierError as error:  # the node does not serve at the moment
-            logger.warning("%s: scrubbing is postponed: %s", self.name, error)
+            logger.warning("%s: scrubbing is postponed: %s", self._node.name, error)
             raise
         return 0.0
 
@@ -268,7 +230,7 @@ class Scrubber:
         now = self._state.now
         assert now is not None, "a round was begun"
         self._found = {one for one in self._found if one in self._repairs}
-        self._began = self._clock(), now.nbytes
+        self._began = self._node.clock(), now.nbytes
         if not now.compared:
             now.compared = await self._compare(work.store, now)
         if not now.cursor:
@@ -284,28 +246,31 @@ class Scrubber:
                 await self._check(work, now, entry.name, entry.size)
                 now.cursor, now.files = entry.name, now.files + 1
                 now.nbytes = start + entry.size
-                if self._clock() >= self._saved_at + _SAVE_EVERY_S:
+                if self._node.clock() >= self._saved_at + _SAVE_EVERY_S:
                     await self._save()
         if not now.compared:
             now.compared = await self._compare(work.store, now)
-        now.ended_at = self._wall_s()
-        self._counters.add("scrub_rounds")
+        now.ended_at = self._node.wall_s()
+        self._node.counters.add("scrub_rounds")
         self._state.now, self._state.last = None, now
         self._state.next_at = max(now.began_at + self.settings.every_s, now.ended_at)
         self._plan()
         await self._save()
         logger.info(
-            "%s: scrubbed %d files of %d bytes, found %d damaged places", self.name, now.files, now.nbytes, now.found
+            "%s: scrubbed %d files of %d bytes, found %d damaged places",
+            self._node.name,
+            now.files,
+            now.nbytes,
+            now.found,
         )
 
     async def _save(self) -> None:
-        store, files = self._store, self._files
-        assert store is not None and files is not None, "it was started"
-        self._saved_at = self._clock()
+        store, files = self._node.store, self._node.files
+        self._saved_at = self._node.clock()
         try:
-            await self._lanes.run(lambda: _write_state(files, store.folder, self._state))
+            await self._node.upkeep.run(lambda: _write_state(files, store.folder, self._state))
         except (OSError, TimeTierError) as error:
-            logger.error("%s: the state of scrubbing can't be written: %s", self.name, error)
+            logger.error("%s: the state of scrubbing can't be written: %s", self._node.name, error)
 
     # ------------------------------------------------------------ one file
 
@@ -320,22 +285,23 @@ class Scrubber:
                 for piece in await work.on_file(file, lambda store, run=run: _damaged(store, file, run)):  # type: ignore[misc]
                     self._report(now, Repair(file, piece.offset, piece.length, piece.crc, False))
                 now.nbytes += length
-                self._counters.add("scrub_bytes", length)
+                self._node.counters.add("scrub_bytes", length)
         except Corrupt as error:
-            if error.fields.get("reason") != MISSING or _should_be_here(work.store, file):
+            # A file that the index lacks too was removed meanwhile.
+            if error.fields.get("reason") != MISSING or work.store.disk_of(file) is not None:
                 self._report(now, Repair.of_file(file))
         except TimeTierError as error:
             now.errors += 1
-            self._counters.add("scrub_errors")
-            logger.warning("%s: %s was not scrubbed: %s", self.name, file, error)
+            self._node.counters.add("scrub_errors")
+            logger.warning("%s: %s was not scrubbed: %s", self._node.name, file, error)
         else:
-            self._counters.add("scrub_files")
+            self._node.counters.add("scrub_files")
 
     def _report(self, now: ScrubRound, repair: Repair) -> None:
         if repair.place in self._found:
             return
         now.found += 1
-        self._counters.add("scrub_found")
+        self._node.counters.add("scrub_found")
         if self._repairs.add(repair) and len(self._found) < MAX_REPAIRS:
             self._found.add(repair.place)
 
@@ -348,13 +314,13 @@ class Scrubber:
 
     async def _wait_for_turn(self, nbytes: int) -> None:
         """Wait until no reads are pending, and the rate allows `nbytes`."""
-        self._tasks.note_progress(_TASK)
-        deadline = self._clock() + _MAX_WAIT_S
-        while self._reads.waiting and self._clock() < deadline:
+        self._node.tasks.note_progress(_TASK)
+        deadline = self._node.clock() + _MAX_WAIT_S
+        while self._node.reads.waiting and self._node.clock() < deadline:
             self._is_waiting = True
             await asyncio.sleep(_POLL_S)
         self._is_waiting = False
-        now = self._clock()
+        now = self._node.clock()
         self._free_at = max(self._free_at, now - _BURST_S) + nbytes / (self._rate() * 1e6)
         if self._free_at > now:
             await asyncio.sleep(self._free_at - now)
@@ -363,12 +329,12 @@ class Scrubber:
 
     async def _compare(self, store: FileStore, now: ScrubRound) -> bool:
         """Queue files that all other replicas have and this one lacks. Return False if one of them does not respond."""
-        peers = self._peers()
+        peers = self._node.peers()
         cursor, more = "", True
         while more and len(peers) > 1:
             pages = [await self._list_of(peer, cursor) for peer in peers]
             if any(page is None for page in pages):
-                logger.info("%s: not all other replicas list their files: skipping the comparison", self.name)
+                logger.info("%s: not all other replicas list their files: skipping the comparison", self._node.name)
                 return False
             lists = [page for page in pages if page is not None]
             # Only up to where all of them have listed: beyond that a name may be on one's next page.
@@ -387,7 +353,7 @@ class Scrubber:
         Returns None if the peer does not respond.
         """
         try:
-            answer = await self._transport.call(peer, FileList(cursor), _PEER_TIMEOUT_S)
+            answer = await self._node.transport.call(peer, FileList(cursor), _PEER_TIMEOUT_S)
         except (CallError, TimeoutError):
             return None
         if not isinstance(answer, FilesAnswer):
@@ -402,15 +368,6 @@ def _damaged(store: FileStore, file: str, run: list[Piece]) -> list[Piece]:
     _, data = store.read_from_disk(file, start, run[-1].end - start)
     view = memoryview(data)
     return [piece for piece in run if not piece.fits(view[piece.offset - start : piece.end - start])]
-
-
-def _should_be_here(store: FileStore, file: str) -> bool:
-    """Return whether the node's index has the file: else it was removed meanwhile."""
-    try:
-        store.find(file)
-    except TimeTierError:
-        return False
-    return True
 
 
 def _is_missing(store: FileStore, file: str) -> bool:

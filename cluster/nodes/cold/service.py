@@ -59,6 +59,7 @@ from ...model.messages import (
 )
 from ...model.placement.topology import Topology
 from .base_service import FILE_OVERHEAD_BYTES, BaseColdService, Decoding, facts_of, listing_of
+from .context import ColdContext
 from .disk import Disk
 from .disk_lanes import DiskLanes
 from .disk_manager import DiskManager
@@ -67,7 +68,6 @@ from .fence import EpochFence
 from .file_store import FileStore, check_name
 from .file_system import FileSystem, SystemFiles
 from .newest_rows import NewestRowsReader
-from .rate_limited_transport import RateLimitedTransport
 from .repair import MISSING, Repair
 from .repair_queue import RepairQueue
 from .scrubber import Scrubber, ScrubSettings
@@ -141,70 +141,28 @@ class ColdService(BaseColdService):
         self._store: FileStore | None = None
         self._has_decoded = False  # a block, in this turn of the loop
         self._background = BackgroundWork(clock, counters)
-        self._newest_rows = NewestRowsReader(
-            self._files,
-            self._reads,
-            read_threads,
-            self._decoded,
-            counters,
-            clock=clock,
-            note_disk=self._background.throttle.note_disk,
-        )
         self._upkeep = DiskLanes(f"{name}-upkeep", disks, 1, MAX_QUEUED_WRITES, clock)
-        copying = TokenBucket((rebuild_mb_per_s or 0) * (1 << 20), clock())
-        self.disk_manager = self._new_disk_manager(copying, disk_timeout_s, wall_s, on_whole)
         self._lost = lost
-        self._log_files = files or SystemFiles()
-        self.repairs = self._new_repairs(copying, wall_s)
-        self.scrubber = self._new_scrubber(scrub or ScrubSettings(mb_per_s=0.0), wall_s)
-
-    def _new_disk_manager(
-        self, copying: TokenBucket, timeout_s: float, wall_s: Callable[[], float], on_whole: Callable[[], None]
-    ) -> DiskManager:
-        return DiskManager(
-            self.name,
-            self._files,
-            self._reads,
-            self._writes,
-            self._upkeep,
-            self.transport,
-            self.counters,
-            self._tasks,
+        node = ColdContext(
+            name=name,
+            store=self._files,
+            files=files or SystemFiles(),
+            reads=self._reads,
+            writes=self._writes,
+            upkeep=self._upkeep,
+            transport=transport,
             peers=self._peers,
-            bucket=copying,
-            timeout_s=timeout_s,
-            clock=self._clock,
-            wall_s=wall_s,
-            on_whole=on_whole,
-        )
-
-    def _new_repairs(self, copying: TokenBucket, wall_s: Callable[[], float]) -> RepairQueue:
-        return RepairQueue(
-            self.name,
-            RateLimitedTransport(self.transport, copying, self._clock),
-            self.counters,
-            self._tasks,
-            self._upkeep,
-            peers=self._peers,
-            clock=self._clock,
+            copying=TokenBucket((rebuild_mb_per_s or 0) * (1 << 20), clock()),
+            counters=counters,
+            tasks=self._tasks,
+            clock=clock,
             wall_s=wall_s,
         )
-
-    def _new_scrubber(self, settings: ScrubSettings, wall_s: Callable[[], float]) -> Scrubber:
-        return Scrubber(
-            self.name,
-            self.transport,
-            self.counters,
-            self._tasks,
-            self._reads,
-            self._upkeep,
-            self.repairs,
-            settings,
-            peers=self._peers,
-            share=(self.replica + 1) / (self.topology.cold_replicas + 1),
-            clock=self._clock,
-            wall_s=wall_s,
-        )
+        self._newest_rows = NewestRowsReader(node, read_threads, self._decoded, self._background.throttle.note_disk)
+        self.disk_manager = DiskManager(node, disk_timeout_s, on_whole)
+        self.repairs = RepairQueue(node)
+        share = (replica + 1) / (topology.cold_replicas + 1)
+        self.scrubber = Scrubber(node, self.repairs, scrub or ScrubSettings(mb_per_s=0.0), share)
 
     async def start(self) -> None:
         """Find the files and start serving. If its folder can't be used, the node rejects requests."""
@@ -216,8 +174,8 @@ class ColdService(BaseColdService):
             return
         self._store = self._files
         self._state = "serving"
-        await self.repairs.start(self._store, self._log_files)
-        await self.scrubber.start(self._store, self._log_files)
+        await self.repairs.start()
+        await self.scrubber.start()
 
     async def stop(self) -> None:
         """Stop background work; reads in progress end first."""
@@ -282,7 +240,8 @@ class ColdService(BaseColdService):
             return Pong(self.disk_manager.read_delay_us())
         if isinstance(message, StatusRequest):
             return Status(json.dumps(self.status()).encode())
-        store = self._open_store()
+        self._require_serving()
+        store = self._files
         if isinstance(message, FileWrite):
             async with self._background.job(LONGEST_DELAY_S):
                 return await self._write(store, message)
@@ -314,10 +273,6 @@ class ColdService(BaseColdService):
         if isinstance(message, AskMarkers | PutMarker):  # an earlier group of this number was in an object store
             raise Unavailable(f"{self.name} has disks, and no object store: the caller's topology is stale")
         raise self._unsupported(message)
-
-    def _open_store(self) -> FileStore:
-        self._require_serving()
-        return self._files
 
     def _at_hand(self, message: BlockRead) -> OpenBlock | None:
         self._background.throttle.note_request(self._clock())
@@ -400,7 +355,7 @@ class ColdService(BaseColdService):
 
     async def _describe(self, store: FileStore, message: FileInfo) -> FileDetails:
         try:
-            stored, index = await self._on_disk_of(self._reads, store, message.file, lambda: store.index(message.file))
+            stored, index = await self._reads.run(lambda: store.index(message.file), disk=store.find(message.file).disk)
         except Corrupt as error:
             if error.fields.get("reason") != MISSING:
                 self.repairs.add(Repair.of_file(message.file))
@@ -408,9 +363,8 @@ class ColdService(BaseColdService):
         return facts_of(stored.size, stored.disk, index)
 
     async def _read_piece(self, store: FileStore, message: FileRead) -> FilePiece:
-        stored, data = await self._on_disk_of(
-            self._reads, store, message.file, lambda: store.read_piece(message.file, message.offset, message.length)
-        )
+        read = partial(store.read_piece, message.file, message.offset, message.length)
+        stored, data = await self._reads.run(read, disk=store.find(message.file).disk)
         return FilePiece(stored.size, stored.disk, checksum(data), data)
 
     async def _remove(self, store: FileStore, message: FileRemove) -> Pong:
@@ -441,14 +395,6 @@ class ColdService(BaseColdService):
         file = self.repairs.under_way
         if file and store.disk_of(file) is None:
             raise Unavailable(f"a copy of {file} is being made", retry_after_s=1.0)
-
-    @staticmethod
-    async def _on_disk_of(lanes: DiskLanes, store: FileStore, file: str, work: Callable[[], T]) -> T:
-        """Return the result of `work` in a thread of the disk that has the file.
-
-        Raises Corrupt, Unavailable as `store.find`.
-        """
-        return await lanes.run(work, disk=store.find(file).disk)
 
     def _peers(self) -> list[str]:
         replicas = range(self.topology.cold_replicas)

@@ -184,7 +184,7 @@ def test_a_cold_node_does_not_read_what_nobody_waits_for_any_more(tmp_path: Path
         place = "a.arrow", block.offset, block.length, block.crc
         asked = [BlockRead(*place, owner, 1, 50) for owner in (b"", b"owner-000")]
         assert isinstance(await node.handle(asked[0]), BlockBytes)
-        store = node._open_store()
+        store = node._files
         store._cached = CachedReads(0)  # each read needs the disk
         original = store.read_block
         reads: list[int] = []

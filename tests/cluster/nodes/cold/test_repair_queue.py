@@ -53,7 +53,7 @@ def test_the_pauses_of_a_failing_repair_grow_and_a_read_shortens_them(
     pauses, postpone = [], repairs_module.RepairQueue._postpone
 
     def postpone_and_note(queue, one, reason):
-        now_s = queue._clock()
+        now_s = queue._node.clock()
         postpone(queue, one, reason)
         pauses.append(one.due_s - now_s)
 

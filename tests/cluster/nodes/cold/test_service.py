@@ -137,7 +137,7 @@ def test_the_loop_touches_no_disk_for_which_a_thread_waits(tmp_path: Path) -> No
     async def body(group: Group) -> None:
         await group.write("a.arrow", DATA)
         node = group.nodes[0]
-        store = node._open_store()
+        store = node._files
         tried: list[Path] = []
 
         def read(path: Path, length: int, offset: int) -> None:
