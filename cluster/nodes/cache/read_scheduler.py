@@ -61,34 +61,28 @@ class ReadScheduler:
         self._update_gauges = update_gauges
         self._serving = True
         self._tickets: set[Ticket] = set()
-        self._fast = self._fast_batcher()
-        self._fill = self._fill_batcher()
+        self._fast = ReadBatcher(
+            self._start_fast_batch,
+            parallel=1,
+            batch_reads=limits.batch_reads,
+            max_batches=_MAX_BATCHES,
+            stall_s=limits.stall_s,
+            one_per_timeline=False,
+        )
+        self._fill = ReadBatcher(
+            self._start_fill_batch,
+            parallel=_FILL_BATCHES,
+            batch_reads=limits.fetch_reads,
+            max_batches=limits.max_fetches,
+            stall_s=limits.stall_s,
+            one_per_timeline=True,
+        )
         self._jobs: deque[ReadJob] = deque()
         self._heavy_jobs: deque[ReadJob] = deque()
         self._job_tasks: dict[ScriptRun[StepResult], ReadJob] = {}  # jobs in progress
         self._heavy_tasks: dict[ScriptRun[StepResult], ReadJob] = {}
         self._batches: dict[ScriptRun[StepResult], ReadJob] = {}  # of the batchers
         self._starting = False  # `_start_jobs` is running
-
-    def _fast_batcher(self) -> ReadBatcher:
-        return ReadBatcher(
-            self._start_fast_batch,
-            parallel=1,
-            batch_reads=self._limits.batch_reads,
-            max_batches=_MAX_BATCHES,
-            stall_s=self._limits.stall_s,
-            one_per_timeline=False,
-        )
-
-    def _fill_batcher(self) -> ReadBatcher:
-        return ReadBatcher(
-            self._start_fill_batch,
-            parallel=_FILL_BATCHES,
-            batch_reads=self._limits.fetch_reads,
-            max_batches=self._limits.max_fetches,
-            stall_s=self._limits.stall_s,
-            one_per_timeline=True,
-        )
 
     def refuse(self) -> None:
         """Accept no more reads, and start no more jobs."""

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Generator, Mapping, Sequence
-from random import Random
 
 from ...errors import InvalidRequest
 from ...model.keys import bucket_of, item_key
 from ...model.messages import AskCachedAges, AskReads, CachedAges, ReadAges, pack_i64, unpack_i64, unpack_u32
-from ...model.placement.topology import TablePolicy
 from ...model.timelines.ages import add_to
 from ...model.timelines.packed_items import unpack_array
 from .lookups import Lookup
@@ -29,17 +27,8 @@ _MAX_EDGES = 64
 class ReadStats:
     """Samples the reads of a node for statistics, and answers `AskReads` and `AskCachedAges`."""
 
-    def __init__(
-        self,
-        cache: PageCache,
-        policy: Callable[[str], TablePolicy | None],
-        *,
-        clock: Callable[[], float],
-        wall_us: Callable[[], int],
-        random: Random,
-    ) -> None:
-        """Arguments: see `ReadAgeCounter`."""
-        self.read_ages = ReadAgeCounter(policy, clock=clock, wall_us=wall_us, random=random)
+    def __init__(self, cache: PageCache, read_ages: ReadAgeCounter, clock: Callable[[], float]) -> None:
+        self.read_ages = read_ages
         self._cache = cache
         self._clock = clock
         self._counting = asyncio.Lock()  # one count of the cached pages at a time

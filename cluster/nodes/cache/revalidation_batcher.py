@@ -50,22 +50,20 @@ class _Revalidation(msgspec.Struct, eq=False):
 class RevalidationBatcher:
     """Merges pages to revalidate into batches of at most `batch_pages`, unless one message alone has more.
 
-    `parallel` revalidations run at a time. One that takes longer than `stall_s` (a replica is paused, say) no longer
-    delays the next, as long as fewer than `max_batches` are running.
+    One revalidation runs at a time. If it takes longer than `stall_s` (a replica is paused, say), it no longer delays
+    the next, as long as fewer than `max_batches` are running.
     """
 
     def __init__(
         self,
         revalidate: Callable[[list[CachedPage], OnRevalidationDone], Cancellable],
         *,
-        parallel: int,
         batch_pages: int,
         max_batches: int,
         stall_s: float,
     ) -> None:
         """`revalidate` starts one, and calls back once with the pages that it could not confirm; it raises nothing."""
         self._revalidate = revalidate
-        self._parallel = parallel
         self._batch_pages = batch_pages
         self._max_batches = max_batches
         self._stall_s = stall_s
@@ -108,7 +106,7 @@ class RevalidationBatcher:
         self._queue.clear()
 
     def _may_start(self) -> bool:
-        return self._blocking < self._parallel and len(self._running) < self._max_batches
+        return not self._blocking and len(self._running) < self._max_batches
 
     def _start(self, pages: list[CachedPage], on_done: OnRevalidationDone) -> None:
         revalidation = _Revalidation(pages, on_done, asyncio.get_running_loop().time())

@@ -59,6 +59,7 @@ from .liveness import LivenessTransport
 from .lookups import Lookup
 from .pages.page import CachedPage
 from .pages.page_cache import PageCache
+from .read_ages import ReadAgeCounter
 from .read_batchers import ReadLimits
 from .read_scheduler import ReadScheduler
 from .read_stats import ReadStats
@@ -133,7 +134,8 @@ class CacheService:
         self._disk = None if disk is None else DiskCache(disk, self.counters, clock, seed)
         self._reader.disk = self._disk
         self._repaired = RepairedTimelines(self._cache, self._disk)
-        self._stats = ReadStats(self._cache, self._policy, clock=clock, wall_us=wall_us, random=random.Random(seed))
+        read_ages = ReadAgeCounter(self._policy, clock=clock, wall_us=wall_us, random=random.Random(seed))
+        self._stats = ReadStats(self._cache, read_ages, clock)
         self._limits = limits or ReadLimits()
         self._timer = SharedTimer()
         self._speeds = SpeedWatch(transport, self._reader.suspicion, lambda: self._topology, clock)
@@ -148,7 +150,12 @@ class CacheService:
         self._max_queued_requests = max_queued_requests
         self._revalidating = 0  # reads that wait for the disk, or for a revalidation
         self._serving = True
-        self._revalidations = self._revalidation_batcher()
+        self._revalidations = RevalidationBatcher(
+            self._begin_revalidation,
+            batch_pages=self._limits.batch_reads,
+            max_batches=_MAX_REVALIDATIONS,
+            stall_s=self._limits.stall_s,
+        )
         self._scheduler = ReadScheduler(
             name, self._reader, self._transport, self._timer, self._limits, max_queued_bytes, clock, self._update_gauges
         )
@@ -156,15 +163,6 @@ class CacheService:
 
     def _policy(self, table: str) -> TablePolicy | None:
         return self._topology.policy(table)
-
-    def _revalidation_batcher(self) -> RevalidationBatcher:
-        return RevalidationBatcher(
-            self._begin_revalidation,
-            parallel=1,
-            batch_pages=self._limits.batch_reads,
-            max_batches=_MAX_REVALIDATIONS,
-            stall_s=self._limits.stall_s,
-        )
 
     # ------------------------------------------------------------ interface `Service`
 

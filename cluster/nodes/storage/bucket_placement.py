@@ -53,10 +53,9 @@ logger = logging.getLogger(__name__)
 class BucketPlacement:
     """Applies the states of a rebalancing. `reason`: why the last round of copying failed, "" if it did not."""
 
-    def __init__(self, node: NodeContext, group: int, steps: Steps, life_cycle: LifeCycle) -> None:
+    def __init__(self, node: NodeContext, steps: Steps, life_cycle: LifeCycle) -> None:
         self.reason = ""
         self._node = node
-        self._group = group
         self._steps = steps
         self._life_cycle = life_cycle
         self._latest = node.topology.rebalancing
@@ -73,7 +72,7 @@ class BucketPlacement:
         if rebalancing is None and self._latest is not None:
             rebalancing = self._before(self._latest)
         if rebalancing is None:
-            buckets: list[int] = self._node.routing.buckets_of_storage_group(self._group).tolist()
+            buckets: list[int] = self._node.routing.buckets_of_storage_group(self._node.group).tolist()
             return buckets
         return sorted(self._share(rebalancing).owned)
 
@@ -167,7 +166,7 @@ class BucketPlacement:
         self._changed.set()
 
     def _share(self, rebalancing: Rebalancing, known: Rebalancing | None = None) -> GroupShare:
-        return share_of(self._node.routing.static_map, rebalancing, self._group, known)
+        return share_of(self._node.routing.static_map, rebalancing, self._node.group, known)
 
     # ------------------------------------------------------------ copying
 

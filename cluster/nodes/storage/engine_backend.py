@@ -35,11 +35,23 @@ class EngineBackend:
 
 def rocks_backend(config: StorageConfig, replica: int, identity: Identity, other_files: int | None) -> EngineBackend:
     """Return RocksDB; the arguments are those of `rocks_opener`."""
-    return EngineBackend(
-        open=rocks_opener(config, replica, identity, other_files),
-        files=RocksFiles(identity),
-        cut_out=_rocks_cutter(config, identity, other_files),
-    )
+
+    def cut_rocks(folder: Path, table: str, check: Callable[[], None]) -> bool:
+        with identity.entered() as parent:
+            open_damaged = partial(
+                RocksEngine,
+                folder,
+                create=False,
+                cache_mb=config.engine_cache_mb,
+                write_buffer_mb=config.engine_write_buffer_mb,
+                way=parent / folder.name,
+                other_files=other_files,
+                is_damaged=True,
+            )
+            return cut_out(parent / folder.name, table, open_damaged, check)
+
+    open_rocks = rocks_opener(config, replica, identity, other_files)
+    return EngineBackend(open_rocks, files=RocksFiles(identity), cut_out=cut_rocks)
 
 
 def rocks_opener(
@@ -63,23 +75,3 @@ def rocks_opener(
             )
 
     return open_rocks
-
-
-def _rocks_cutter(config: StorageConfig, identity: Identity, other_files: int | None) -> CutOut:
-    """Return a function that cuts damage out of RocksDB; the arguments are those of `rocks_opener`."""
-
-    def cut_rocks(folder: Path, table: str, check: Callable[[], None]) -> bool:
-        with identity.entered() as parent:
-            open_damaged = partial(
-                RocksEngine,
-                folder,
-                create=False,
-                cache_mb=config.engine_cache_mb,
-                write_buffer_mb=config.engine_write_buffer_mb,
-                way=parent / folder.name,
-                other_files=other_files,
-                is_damaged=True,
-            )
-            return cut_out(parent / folder.name, table, open_damaged, check)
-
-    return cut_rocks

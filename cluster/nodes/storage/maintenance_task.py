@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from .clock_monitor import ClockMonitor
 from .consumed_tables import Announcer
 from .context import NodeContext
@@ -16,29 +18,21 @@ SLICE_S = 0.001
 POLL_S = 0.1  # between two checks for work
 
 
+@dataclass(eq=False)
 class MaintenanceTask:
     """That of one node."""
 
-    def __init__(
-        self,
-        node: NodeContext,
-        life_cycle: LifeCycle,
-        steps: Steps,
-        disk: DiskSpace,
-        restore_gate: RestoreGate,
-        prefetcher: Prefetcher,
-        clock_monitor: ClockMonitor,
-        hold_checks: HoldChecks,
-    ) -> None:
-        self._node = node
-        self._life_cycle = life_cycle
-        self._steps = steps
-        self._disk = disk
-        self._restore_gate = restore_gate
-        self._prefetcher = prefetcher
-        self._clock_monitor = clock_monitor
-        self._hold_checks = hold_checks
-        self._announcer = Announcer(node)
+    _node: NodeContext
+    _life_cycle: LifeCycle
+    _steps: Steps
+    _disk: DiskSpace
+    _restore_gate: RestoreGate
+    _prefetcher: Prefetcher
+    _clock_monitor: ClockMonitor
+    _hold_checks: HoldChecks
+
+    def __post_init__(self) -> None:
+        self._announcer = Announcer(self._node)
 
     async def run(self) -> float:
         """Run the replica's maintenance for a slice of a millisecond or two. Return the pause until the next."""

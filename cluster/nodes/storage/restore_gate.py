@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from ...errors import Unavailable
-from ...model.messages import (
-    RestoreInfo,
-)
+from ...model.messages import RestoreInfo
 from ...model.placement.topology import BEGINNING, Topology
 from ..replica.replica import Replica
 

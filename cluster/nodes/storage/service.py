@@ -249,7 +249,7 @@ class StorageService:
         self._count_reads: CountReads = CountReads(node, self._steps, self._reader)
         self._prefetcher = Prefetcher(node, life_cycle, self._begin_now)
         self._anti_entropy = AntiEntropy(node, life_cycle, self._steps)
-        self._placement: BucketPlacement = BucketPlacement(node, self.group, self._steps, life_cycle)
+        self._placement: BucketPlacement = BucketPlacement(node, self._steps, life_cycle)
         self._copy_check = CopyCheck(node, life_cycle, self._steps)
         self._donor = None if files is None else FileDonor(node, life_cycle, self._steps, self._disk, files)
         drop_checkpoint = None if self._donor is None else self._donor.drop
@@ -333,7 +333,9 @@ class StorageService:
             ),
             # inspection
             AskClock: Handling(answer=self._tell_clock, in_restore=True),
-            AskFolderStamp: Handling(answer=self._stamp_folder, in_restore=True),
+            AskFolderStamp: Handling(
+                answer=lambda _: FolderStamp(self._folder_stamp(node.identity.folder)), in_restore=True
+            ),
             AskReads: Handling(answer=self._reader.handle, in_restore=True),
             AskSpace: Handling(answer=self.disk_monitor.space_used, in_restore=True),
         }
@@ -452,9 +454,6 @@ class StorageService:
     async def _tell_clock(self, message: AskClock) -> Message:
         self._life_cycle.require_voter()  # only then does it know the clock of a peer
         return await self._clock_monitor.answer(message)
-
-    def _stamp_folder(self, _: AskFolderStamp) -> Message:
-        return FolderStamp(self._folder_stamp(self._node.identity.folder))
 
     async def _survivor(self, _: AskSurvivor) -> Survivor:
         replica = self._life_cycle.require_replica()

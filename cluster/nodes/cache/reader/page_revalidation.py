@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 from ....base.support.counters import Counters
 from ....base.support.majority import majority_of
@@ -29,20 +30,14 @@ OnLater = Callable[[bytes, CachedPage, CachedPage], None]
 """Called with a timeline, its page that is outdated, and the page that is revalidated in its place, without a label."""
 
 
+@dataclass(eq=False)
 class PageRevalidator:
     """Asks the replicas of a storage group whether pages are current."""
 
-    def __init__(
-        self,
-        suspicion: Suspicion,
-        incarnations: Incarnations,
-        counters: Counters,
-        timeouts: ReadTimeouts,
-    ) -> None:
-        self._suspicion = suspicion
-        self._incarnations = incarnations
-        self._counters = counters
-        self._timeouts = timeouts
+    _suspicion: Suspicion
+    _incarnations: Incarnations
+    _counters: Counters
+    _timeouts: ReadTimeouts
 
     def revalidate(
         self, pages: Sequence[CachedPage], names: Sequence[str], on_later: OnLater | None = None

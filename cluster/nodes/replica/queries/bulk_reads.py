@@ -393,7 +393,7 @@ class BulkAnswer(ABC):
                 more = self._at_once if self.done - before == len(some) else self.done - before
                 self._at_once = 0 if is_stuck else min(2 * more, 2 * core.settings.slice_rows)
             else:
-                yield from core.upcoming.before_rows([keys[before]], 0, low, high)
+                yield from core.upcoming.before_rows(keys[before], low, high)
                 self._at_once = 0 if (yield from self.add_one(keys[before])) else _NEIGHBOURS
                 self.done += 1
             core.isolation.subject = b""

@@ -68,11 +68,10 @@ class Upcoming:
             self.needs += islice(needs, MAX_ANNOUNCED - len(self.needs))
             yield
 
-    def before_rows(self, timelines: list[bytes], index: int, low: bytes = b"", stop: bytes = b"") -> Iterator[None]:
-        """Announce the items of the next timelines from `index` on, unless that was done. May end the slice."""
-        if self.is_wanted and index % TIMELINES_AT_ONCE == 0:
-            ahead = timelines[index : index + TIMELINES_AT_ONCE]
-            yield from self.announce([Need(key, Part.OLDEST, low, stop, _ITEMS_AHEAD) for key in ahead])
+    def before_rows(self, timeline: bytes, low: bytes, stop: bytes) -> Iterator[None]:
+        """Announce the items of a timeline. May end the slice."""
+        if self.is_wanted:
+            yield from self.announce([Need(timeline, Part.OLDEST, low, stop, _ITEMS_AHEAD)])
 
     def take(self) -> list[Need]:
         """Remove and return what was announced."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from functools import partial
 
 from ....errors import Unavailable
@@ -19,27 +20,21 @@ from ..steps import Steps
 from .queries import is_client_request
 
 
+@dataclass(eq=False)
 class WriteHandlers:
     """Those of one node. `paused`: the tables that take no writes for now."""
 
-    def __init__(
-        self,
-        node: NodeContext,
-        life_cycle: LifeCycle,
-        steps: Steps,
-        monitor: DiskMonitor,
-        peer_horizons: PeerHorizons,
-        restore_gate: RestoreGate,
-    ) -> None:
-        self._node = node
-        self._life_cycle = life_cycle
-        self._steps = steps
-        self._monitor = monitor
-        self._peer_horizons = peer_horizons
-        self._restore_gate = restore_gate
-        self._disk = monitor.space
-        self._note_request = node.background.throttle.note_request
-        self.paused = PausedTables(node)
+    _node: NodeContext
+    _life_cycle: LifeCycle
+    _steps: Steps
+    _monitor: DiskMonitor
+    _peer_horizons: PeerHorizons
+    _restore_gate: RestoreGate
+
+    def __post_init__(self) -> None:
+        self._disk = self._monitor.space
+        self._note_request = self._node.background.throttle.note_request
+        self.paused = PausedTables(self._node)
 
     def write(self, message: Write, reply: Reply, *, has_waited: bool = False) -> bool:
         replica = self._life_cycle.replica

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections import deque
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from pathlib import Path
 
 from rocksdict import Options, SstFileWriter
@@ -14,25 +15,19 @@ from ...replica.state.engine import EngineFailed
 UNFINISHED_FILE = "UNFINISHED"
 
 
+@dataclass(eq=False)
 class RocksTableFile:
     """Implements `TableFile` in an engine's folder.
 
     `ingest`: adds a finished file to the database. `refusal`: see `EngineSpace`.
     """
 
-    def __init__(
-        self,
-        folder: Path,
-        options: Options,
-        ingest: Callable[[Path], None],
-        refusal: Callable[[str, str], EngineFailed],
-    ) -> None:
-        self.nbytes = 0
-        self._folder = folder
-        self._options = options
-        self._ingest = ingest
-        self._refusal = refusal
-        self._writer: SstFileWriter | None = None  # from the first row on: RocksDB refuses a file without rows
+    _folder: Path
+    _options: Options
+    _ingest: Callable[[Path], None]
+    _refusal: Callable[[str, str], EngineFailed]
+    nbytes: int = 0
+    _writer: SstFileWriter | None = None  # from the first row on: RocksDB refuses a file without rows
 
     def add(self, keys: Iterable[bytes], values: list[bytes]) -> None:
         if not values:

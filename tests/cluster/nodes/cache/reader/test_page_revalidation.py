@@ -247,9 +247,7 @@ class Revalidations:
         self.told: dict[str, list[CachedPage]] = {}
         self.given_up = 0
         self.began = asyncio.Event()
-        self.batcher = RevalidationBatcher(
-            self._revalidate, parallel=1, batch_pages=100, max_batches=4, stall_s=stall_s
-        )
+        self.batcher = RevalidationBatcher(self._revalidate, batch_pages=100, max_batches=4, stall_s=stall_s)
 
     def _revalidate(self, pages: list[CachedPage], tell: OnRevalidationDone) -> Revalidations:
         self.asked.append((pages, tell))
