@@ -42,7 +42,6 @@ from .commands.tiers import costs_json, costs_text, curves_text, disks_json, run
 
 if TYPE_CHECKING:
     from ..cluster.api.client.sync_store import Store, Table
-    from .loading.load import LoadReport
 
 
 NAMESPACE = "timetier-demo"
@@ -287,7 +286,11 @@ def _demonstrate(store: Store, step: Step, expected_items: Expected, report: Dem
     table = store.table(SAMPLE_TABLE)
     with step("loading") as advance:
         loaded = load_file(table, SAMPLE, SAMPLE_COLUMNS, progress=advance, is_empty=True)
-    _record_load(report, loaded)
+    report.events = loaded.rows
+    report.events_loaded = loaded.loaded + loaded.unchanged
+    report.events_rejected = loaded.rejected + loaded.duplicates + loaded.overwritten
+    report.timelines = loaded.timelines
+    report.loads_per_s = round(loaded.loaded / loaded.seconds)
     with step("reading through the memory tier") as advance:
         report.reads_per_s = _compare_all(table, expected_items, report, advance)
     newest = max(timestamp for items in expected_items.values() for timestamp, _ in items)
@@ -322,14 +325,6 @@ def _read_file(expected_items: Expected, report: DemoReport) -> None:
             ):
                 expected_items.setdefault(owner, {})[timestamp, item_id] = value
                 report.raw_bytes += len(owner) + 8 + len(item_id) + len(value)
-
-
-def _record_load(report: DemoReport, loaded: LoadReport) -> None:
-    report.events = loaded.rows
-    report.events_loaded = loaded.loaded + loaded.unchanged
-    report.events_rejected = loaded.rejected + loaded.duplicates + loaded.overwritten
-    report.timelines = loaded.timelines
-    report.loads_per_s = round(loaded.loaded / loaded.seconds)
 
 
 # ---------------------------------------------------------------- reading everything

@@ -98,7 +98,6 @@ class LocalServer:
         return True
 
     async def stop(self) -> None:
-        """Stop all parts."""
         try:
             if self._owes_runs:
                 self._owes_runs = False

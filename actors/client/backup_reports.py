@@ -42,15 +42,11 @@ class BackupReports:
         self._outcome = SUCCEEDED
         self._task: asyncio.Task[None] | None = None
 
-    def progress(self, progress: BackupProgress) -> None:
-        """Record the progress, for the next report."""
-        self._report |= {"done": progress.buckets_done, "total": progress.buckets}
-
     def following(self, shown: Callable[[BackupProgress], None]) -> Callable[[BackupProgress], None]:
-        """Return a function that records the progress, and passes it on to `shown`."""
+        """Return a function that records the progress for the next report, and passes it on to `shown`."""
 
         def follow(progress: BackupProgress) -> None:
-            self.progress(progress)
+            self._report |= {"done": progress.buckets_done, "total": progress.buckets}
             shown(progress)
 
         return follow

@@ -157,17 +157,13 @@ class _Node:
         """Make sure that the handle is known; all callers share one look-up. Raises CallError(sent=False)."""
         if self._method is not None:
             return
-        look_up = self._look_up or self._start_look_up()
+        look_up = self._look_up = self._look_up or asyncio.create_task(self._do_look_up())
         done, _ = await asyncio.wait({look_up}, timeout=max(timeout_s, 0.0))
         if self._method is None:
             reason = "the look-up of its actor timed out"
             if done:
                 reason = "the transport is closed" if look_up.cancelled() else look_up.result()
             raise CallError(f"{self._name} can't be reached: {reason}", sent=False)
-
-    def _start_look_up(self) -> asyncio.Task[str]:
-        self._look_up = asyncio.get_running_loop().create_task(self._do_look_up())
-        return self._look_up
 
     async def _do_look_up(self) -> str:
         """Look up the actor. Return "" on success, else the reason."""

@@ -22,7 +22,6 @@ from ..lifecycle.actor_calls import (
     CALL_S,
     call_actor,
     cluster_python,
-    running_actors,
     running_router,
     start_actor,
     stop_actors,
@@ -31,7 +30,7 @@ from ..lifecycle.actor_calls import (
 from ..monitoring.status import gateway_statuses
 from ..runtime.actor_classes import remote_class
 from ..runtime.environments import pin_options
-from ..runtime.names import AWAY, FINAL_STATES, STARTING, gateway_name, is_gateway, place_of_gateway
+from ..runtime.names import AWAY, FINAL_STATES, STARTING, gateway_name, place_of_gateway
 from ..runtime.ray_nodes import ON_THE_HEAD
 from ..web.gateway_actor import GatewayActor, gateway_fingerprint
 
@@ -77,7 +76,6 @@ def create_gateways(namespace: str, *, retry: bool = True) -> ActorChanges:
 
 
 def wanted_gateways(router: Any, config: Config) -> list[str]:
-    """Return the names of the gateways that the cluster should have."""
     zones, count = config.zones, gateway_count(router, config)
     return [gateway_name(zone, n) for zone in (zones.names if zones else [""]) for n in range(count)]
 
@@ -113,11 +111,6 @@ def wait_for_gateways(namespace: str, timeout_s: float) -> list[GatewayStatus]:
         if all(one["state"] in {*FINAL_STATES, AWAY} for one in found) or time.monotonic() > deadline:
             return found
         time.sleep(_POLL_S)
-
-
-def stop_gateways(namespace: str) -> None:
-    """Drain and stop all gateways."""
-    stop_actors(namespace, filter(is_gateway, running_actors(namespace)))
 
 
 def gateway_count(router: Any, config: Config) -> int:

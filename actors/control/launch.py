@@ -48,14 +48,13 @@ from ..router.storage_access import StorageAccess
 from ..runtime import ray_internals
 from ..runtime.actor_classes import CONCURRENT_CALLS
 from ..runtime.environments import last_pinned_python, own_environment, pin_options, read_record
-from ..runtime.names import AWAY, FINAL_STATES
+from ..runtime.names import AWAY, FINAL_STATES, is_gateway
 from ..runtime.ray_nodes import ON_THE_HEAD, alive_machines, nodes_away
 from ..runtime.ray_session import connect_ray
 from ..scaling.autoscaler import start_autoscaler, stop_autoscaler
 from ..scaling.block_mover import start_block_mover
 from ..scaling.bucket_mover import start_bucket_mover
 from .environment_check import check_environment
-from .gateways import stop_gateways
 from .policy_changes import apply_stricter_policies, lacks_only_stricter_policies
 from .running_config import refuse_another
 
@@ -146,7 +145,7 @@ def stop_cluster(namespace: str = "timetier") -> list[str]:
     connect_ray()
     names = running_actors(namespace)
     stop_autoscaler(namespace)  # first, since it starts nodes
-    stop_gateways(namespace)  # their last requests need the nodes
+    stop_actors(namespace, filter(is_gateway, running_actors(namespace)))  # their last requests need the nodes
     _interrupt_sink(namespace)  # before its nodes go, which would make it fail
     names = sorted({*names, *running_actors(namespace)})
     stop_actors(namespace, names)

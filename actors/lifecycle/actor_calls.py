@@ -150,8 +150,7 @@ def kill_actors(namespace: str, names: Iterable[str], deadline: float) -> None:
 def wait_until_gone(namespace: str, names: Iterable[str], deadline: float) -> None:
     """Wait until Ray no longer lists any of the actors. Raises Unavailable on time-out."""
     gone = set(names)
-    while gone & set(running_actors(namespace)):
+    while left := gone.intersection(running_actors(namespace)):
         if time.monotonic() > deadline:
-            left = ", ".join(sorted(gone & set(running_actors(namespace))))
-            raise Unavailable(f"{left} did not end in time")
+            raise Unavailable(f"{', '.join(sorted(left))} did not end in time")
         time.sleep(0.02)

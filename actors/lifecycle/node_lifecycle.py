@@ -26,6 +26,7 @@ from ...cluster.model.placement.topology import Topology
 from ...cluster.version import check_version
 from ..nodes.node_actor import NodeSpec
 from ..runtime.actor_classes import CONCURRENT_CALLS
+from ..runtime.names import by_reason
 from ..runtime.ray_nodes import alive_machines, nodes_away
 from .actor_calls import (
     CALL_S,
@@ -64,8 +65,7 @@ def admit(router: Any, method: str, count: int, *more: Any) -> tuple[str, Topolo
     Raises ConfigError if there is no room for them, InvalidRequest for an impossible number.
     """
     config = call_actor(router, "config")
-    zones = Config.from_json(config).zones
-    machines = [] if zones is None else alive_machines(zones)
+    machines = alive_machines(Config.from_json(config).zones)
     places = call_actor(router, method, count, machines, *more, timeout_s=_ADMIT_S)
     return config, current_topology(router), places
 
@@ -90,9 +90,7 @@ def start_nodes(
         for name in names
     }
     away = {name: why for name, why in nodes_away(zones, places).items() if name in nodes}
-    wait_until_ready(
-        nodes, away, topology.cluster_id, deadline, progress or (lambda done, total, what: None), namespace
-    )
+    wait_until_ready(nodes, away, topology.cluster_id, deadline, progress, namespace)
 
 
 def node_spec(name: str, namespace: str, config: str) -> NodeSpec:
@@ -147,13 +145,14 @@ def wait_until_ready(
     away: dict[str, str],
     cluster_id: str,
     deadline: float,
-    progress: Progress,
+    progress: Progress | None,
     namespace: str = "",
 ) -> None:
     """Wait until all nodes serve, except those in `away`. `namespace`: where to find a node that has moved.
 
     Raises Unavailable, with the names and reasons of all nodes that do not serve.
     """
+    progress = progress or (lambda done, total, what: None)
     max_wait_s = max(1.0, deadline - time.monotonic())
     waiting = {handle.settled.remote(max_wait_s): name for name, handle in nodes.items() if name not in away}
     failed = dict(away)
@@ -181,10 +180,7 @@ def wait_until_ready(
             failed[name] = reason
         progress(ready, len(nodes), f"{name} is ready" if reason is None else f"{name}: {reason}")
     if failed:
-        by_reason: dict[str, list[str]] = {}
-        for name, reason in sorted(failed.items()):
-            by_reason.setdefault(reason, []).append(name)
-        reasons = "; ".join(f"{', '.join(names)}: {reason}" for reason, names in by_reason.items())
+        reasons = by_reason(dict(sorted(failed.items())))
         raise Unavailable(f"{len(failed)} of {len(nodes)} nodes do not serve: {reasons}")
 
 
@@ -245,8 +241,7 @@ def set_cache_nodes(
     config = call_actor(router, "config")
     topology = current_topology(router)
     zones = Config.from_json(config).zones
-    machines = [] if zones is None else alive_machines(zones)
-    places = call_actor(router, "admit_cache_nodes", count, machines)
+    places = call_actor(router, "admit_cache_nodes", count, alive_machines(zones))
     wanted = [(g, n) for g in range(topology.storage_groups) for n in range(count)]
     before = set(running_actors(namespace))
     nodes, chooser = {}, NodeMachines(namespace, config)
@@ -255,9 +250,7 @@ def set_cache_nodes(
         spec = node_spec(name, namespace, config)
         nodes[name] = start_node(spec, zones, places.get(name), cpus if number >= topology.cache_nodes else 0, chooser)
     away = {name: why for name, why in nodes_away(zones, places).items() if name in nodes}
-    wait_until_ready(
-        nodes, away, topology.cluster_id, deadline, progress or (lambda done, total, what: None), namespace
-    )
+    wait_until_ready(nodes, away, topology.cluster_id, deadline, progress, namespace)
     call_actor(router, "publish_cache_nodes", count, topology.storage_groups)
     return {"added": sorted(nodes.keys() - before), "removed": stop_unpublished(namespace, deadline)}
 

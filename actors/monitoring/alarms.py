@@ -11,7 +11,7 @@ docs/guide/monitoring.md. A problem that a node can describe by itself needs no 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from ...cluster.base.node_names import group_of
@@ -27,7 +27,7 @@ from ...cluster.base.status.storage import STALLED
 from ...cluster.base.support.formatting import count, duration
 from ...cluster.model.placement.topology import Topology
 from ..runtime.environments import LOST_ENVIRONMENT_REMEDY
-from ..runtime.names import STARTING
+from ..runtime.names import STARTING, by_reason
 from .advice import actor_advice, cold_advice, storage_advice, store_advice
 from .availability import (
     COLD_ROOM_BYTES,
@@ -270,7 +270,7 @@ def _lost_environments(reports: _Reports) -> _Alarms:
 def _low_priority(reports: _Reports) -> _Alarms:
     niced = {node["node"]: f"niceness {node['niceness']}" for node in reports.nodes if node.get("niceness", 0) > 0}
     if niced:
-        problem = f"any busy program starves nodes that run at a low priority ({_by_reason(niced)})"
+        problem = f"any busy program starves nodes that run at a low priority ({by_reason(niced)})"
         yield "processor", f"{problem}: {_NICENESS_REMEDY}"
 
 
@@ -314,13 +314,13 @@ def _why_blocked(group: Group) -> str:
     lost, size = lost_by(group), len(group.nodes)
     if lost == "cold reads" and group.culprit == group.name:
         disks = unreadable_disks(group)
-        reasons = _by_reason({node["node"]: _describe_cold(node, disks) for node in group.nodes})
+        reasons = by_reason({node["node"]: _describe_cold(node, disks) for node in group.nodes})
         if any(map(usable_disks, group.nodes)):
             return f"some of its items can't be read, because their disk serves on no node: {reasons}"
         return f"its items can't be read, and nothing can sink to it: {reasons}"
     if lost not in ("calls", "writes"):
         return ""
-    reasons = _by_reason({node["node"]: _describe(node) for node in group.nodes if not takes_writes(node)})
+    reasons = by_reason({node["node"]: _describe(node) for node in group.nodes if not takes_writes(node)})
     if lost == "writes":
         writing = sum(map(takes_writes, group.nodes))
         return f"accepts no writes: {writing} of {size} replicas do, and it needs {group.majority}: {reasons}"
@@ -336,13 +336,13 @@ def _holds_up_the_sink(group: Group) -> bool:
 def _why_nothing_sinks(group: Group) -> str:
     away = {node["node"]: _describe_cold(node, set()) for node in group.nodes if not usable_disks(node)}
     if away:
-        return f"nothing can sink, because a file needs all nodes of the group: {_by_reason(away)}"
+        return f"nothing can sink, because a file needs all nodes of the group: {by_reason(away)}"
     wrong = {
         node["node"]: _describe_cold(node, unfit)
         for node in group.nodes
         if (unfit := {disk["disk"] for disk in node.get("disks", ())} - usable_disks(node, COLD_ROOM_BYTES))
     }
-    return f"nothing can sink, because no disk has room on all nodes of the group: {_by_reason(wrong)}"
+    return f"nothing can sink, because no disk has room on all nodes of the group: {by_reason(wrong)}"
 
 
 def _by_store(reports: _Reports) -> dict[str, list[Group]]:
@@ -376,7 +376,7 @@ def _why_store_fails(groups: Sequence[Group], sink_waits: bool) -> str:
     ):
         effects.append("the sink waits")
     if len(reasons) < sum(len(nodes) for _, nodes in working):
-        return f"{', and '.join(effects) or 'some nodes have trouble with it'}: {_by_reason(reasons)}"
+        return f"{', and '.join(effects) or 'some nodes have trouble with it'}: {by_reason(reasons)}"
     return f"{', and '.join(effects) or 'requests are slow or fail'}: {'; '.join(dict.fromkeys(reasons.values()))}"
 
 
@@ -405,11 +405,3 @@ def _describe(node: ActorStatus) -> str:
     if works(node) or reason == node["state"]:
         return reason
     return f"{node['state']}: {reason}"
-
-
-def _by_reason(reasons: Mapping[str, str]) -> str:
-    """Group nodes by reason: `a, b: reason; c: another one`."""
-    nodes: dict[str, list[str]] = {}
-    for node, reason in reasons.items():
-        nodes.setdefault(reason, []).append(node)
-    return "; ".join(f"{', '.join(names)}: {reason}" for reason, names in nodes.items())

@@ -123,7 +123,6 @@ def works(node: ActorStatus) -> bool:
 
 
 def takes_writes(node: NodeStatus) -> bool:
-    """Return whether a storage replica accepts writes."""
     return works(node) and node.get("takes_writes", True)
 
 

@@ -131,7 +131,7 @@ class NodeActor:
     def __init__(self, spec: NodeSpec) -> None:
         become_session_leader()
         self.spec = spec
-        self._configure(spec.config)
+        self.config = Config.of_running_cluster(spec.config)
         self._was_restarted = was_restarted()
         self._certificates: Certificates | None = None
         self.folder = Path(self.config.data_dir) / spec.name
@@ -308,7 +308,7 @@ class NodeActor:
         if reason := why_too_old(self.topology.cluster_version):
             raise Refused(reason)
         if self._was_restarted and self.topology.config:  # `spec` has that of the first start
-            self._configure(self.topology.config)
+            self.config = Config.of_running_cluster(self.topology.config)
         if self.keeps_identity and not (self.tier == "cold" and self.topology.prefix_of(self.spec.group)):
             await self._wait_until_home()
         self._certificates = Certificates(self.config.network, own_host(self.config.network))
@@ -376,7 +376,7 @@ class NodeActor:
         await in_thread(watch.settle)
         await self._ask_for_news()
         if self.topology.config:
-            self._configure(self.topology.config)
+            self.config = Config.of_running_cluster(self.topology.config)
 
     async def _is_new(self) -> bool:
         """Return whether the node has never had a folder."""
@@ -400,9 +400,6 @@ class NodeActor:
             found = decode_topology(await self._router.call("topology", -1, 1.0, timeout_s=_NEWS_S))
             if found.cluster_id == self.topology.cluster_id and found.epoch > self.topology.epoch:
                 self.topology = found
-
-    def _configure(self, config: str) -> None:
-        self.config = Config.of_running_cluster(config)
 
     async def _open_folder(self) -> None:
         backoff = jittered_backoff()

@@ -21,11 +21,9 @@ class Removals:
         self._changed = asyncio.Condition()
 
     def begin(self, removal: str) -> None:
-        """Record that a removal has begun."""
         self._deadlines[removal] = time.monotonic() + REMOVAL_S
 
     async def end(self, removal: str) -> None:
-        """Record that a removal has ended."""
         self._deadlines.pop(removal, None)
         async with self._changed:
             self._changed.notify_all()

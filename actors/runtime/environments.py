@@ -58,7 +58,6 @@ class EnvironmentRecord(msgspec.Struct, frozen=True):
 
 
 def own_environment() -> Environment:
-    """Return the environment of this process."""
     return Environment(sys.executable, __version__)
 
 

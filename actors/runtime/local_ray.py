@@ -294,7 +294,6 @@ class _Deadline:
         self._report = report
 
     def is_over(self) -> bool:
-        """Return whether the time-out has expired."""
         return time.monotonic() > self._began + self._timeout_s
 
     def pause(self, what: str) -> None:

@@ -7,6 +7,7 @@ Nodes are named `TIER-GROUP-NUMBER`, such as `storage-0-2` (see `cluster/base/no
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 
 from ...cluster.base.node_names import ROUTER
 from ...cluster.base.status.actors import SERVING_STATES
@@ -37,7 +38,6 @@ def gateway_name(zone: str, number: int) -> str:
 
 
 def is_gateway(name: str) -> bool:
-    """Return whether this actor of a cluster is a gateway."""
     return name.startswith(f"{GATEWAY}-")
 
 
@@ -45,3 +45,11 @@ def place_of_gateway(name: str) -> tuple[str, int]:
     """Return the zone and the number in the name of a gateway."""
     zone, _, number = name.removeprefix(f"{GATEWAY}-").rpartition("-")
     return zone, int(number)
+
+
+def by_reason(reasons: Mapping[str, str]) -> str:
+    """Group nodes by reason: `a, b: reason; c: another one`."""
+    nodes: dict[str, list[str]] = {}
+    for node, reason in reasons.items():
+        nodes.setdefault(reason, []).append(node)
+    return "; ".join(f"{', '.join(names)}: {reason}" for reason, names in nodes.items())

@@ -22,7 +22,6 @@ S = TypeVar("S", bound=ProcessInfo)
 
 
 def process_facts() -> ProcessInfo:
-    """Return the facts of this process."""
     facts = {
         "machine": socket.gethostname(),
         **release_facts(),

@@ -10,13 +10,7 @@ import sys
 
 from .ray_internals import skip_usage_reports
 
-
-def main() -> None:
-    """Run the program that the arguments name."""
+if __name__ == "__main__":
     skip_usage_reports()
     del sys.argv[0]
     runpy.run_path(sys.argv[0], run_name="__main__")
-
-
-if __name__ == "__main__":
-    main()

@@ -82,7 +82,6 @@ class RayUseDetector:
         self._watching = ray_internals.wrap_api_calls(self._watched)
 
     def stop(self) -> None:
-        """Stop watching."""
         self._watching.close()
 
     def _watched(self, function: Callable[..., Any]) -> Callable[..., Any]:

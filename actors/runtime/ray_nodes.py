@@ -87,10 +87,7 @@ def own_actor_id() -> str | None:
 
 def was_restarted() -> bool:
     """Return whether this process is an actor that Ray has restarted: its arguments are those of its first start."""
-    if not ray.is_initialized():
-        return False
-    context = ray.get_runtime_context()
-    return bool(context.get_actor_id() and context.was_current_actor_reconstructed)
+    return bool(own_actor_id() and ray.get_runtime_context().was_current_actor_reconstructed)
 
 
 def nodes_away(zones: ZonesConfig | None, places: Mapping[str, NodePlace]) -> dict[str, str]:

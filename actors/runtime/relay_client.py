@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import pickle
 import socket
-from collections.abc import Coroutine, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
@@ -110,20 +110,19 @@ class _Actor:
     """Replacement for an actor handle of Ray, in calls by `ray_future`."""
 
     def __init__(self, relay: Relay, name: str, namespace: str) -> None:
-        self._relay, self._name, self._namespace = relay, name, namespace
+        self._call = partial(relay.call, name, namespace)
 
     def __getattr__(self, method: str) -> _Method:
-        return _Method(self._relay, self._name, self._namespace, method)
+        return _Method(partial(self._call, method))
 
 
 class _Method:
-    def __init__(self, relay: Relay, *actor_and_method: str) -> None:
-        self._relay, self._names = relay, actor_and_method
+    def __init__(self, call: Callable[[tuple[Any, ...]], Coroutine[Any, Any, Any]]) -> None:
+        self._call = call
 
     def options(self, **options: Any) -> _Method:
         """Return the same method: the helper never retries calls."""
         return self
 
     def remote(self, *arguments: Any) -> Coroutine[Any, Any, Any]:
-        name, namespace, method = self._names
-        return self._relay.call(name, namespace, method, arguments)
+        return self._call(arguments)

@@ -99,19 +99,16 @@ class Autoscaler:
         return with_process_facts(status)
 
     async def stop(self) -> None:
-        """Stop the background task."""
         self._tasks.cancel()
 
     async def _look(self) -> float:
         try:
             async with self._one_at_a_time:
                 await asyncio.to_thread(self._adjust)
-        except TimeTierError as error:
-            self._reason = error.message
-            logger.info("the number of cache nodes stays: %s", self._reason)
-            raise
         except Exception as error:
             self._reason = root_cause(error)
+            if isinstance(error, TimeTierError):
+                logger.info("the number of cache nodes stays: %s", self._reason)
             raise
         return POLL_S
 

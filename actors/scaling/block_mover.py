@@ -25,7 +25,6 @@ from ...cluster.base.support.backoff import Backoff, doubled_s
 from ...cluster.base.support.error_reasons import root_cause
 from ...cluster.base.support.formatting import size
 from ...cluster.base.support.task_runner import TaskRunner
-from ...cluster.errors import TimeTierError
 from ...cluster.infra.scripting.drive import drive
 from ...cluster.model.placement.cold_rebalancing import ColdRebalancing, describe_cold
 from ...cluster.operations.logs.writer import flush_log
@@ -86,7 +85,6 @@ class BlockMover:
         return not self._is_exiting
 
     async def stop(self) -> None:
-        """Stop the background task."""
         self.tasks.cancel()
 
     async def _run(self) -> float | None:
@@ -103,7 +101,7 @@ class BlockMover:
                     await self._pause(has_moved=has_moved)
             await asyncio.to_thread(remove_surplus, self._namespace)
         except Exception as error:
-            self._reason = error.message if isinstance(error, TimeTierError) else root_cause(error)
+            self._reason = root_cause(error)
             logger.warning("can't move blocks, will retry: %s", self._reason)
             await self._pause(has_moved=False)
             raise

@@ -136,12 +136,10 @@ class BucketMover:
                 return 0.0
             if not await self._is_idle():
                 return 0.0
-        except TimeTierError as error:
-            self._reason = error.message
-            logger.warning("can't move buckets, will retry: %s", self._reason)
-            raise
         except Exception as error:
             self._reason = root_cause(error)
+            if isinstance(error, TimeTierError):
+                logger.warning("can't move buckets, will retry: %s", self._reason)
             raise
         logger.info("ends: nothing is left to move")
         flush_log()

@@ -53,7 +53,6 @@ class DashboardAccess:
         return self._codes.pop(code, False)
 
     def is_token(self, given: str) -> bool:
-        """Return whether this is the token."""
         return _equal(given.strip(), self.token)
 
     def is_form_key(self, given: object) -> bool:

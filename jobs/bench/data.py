@@ -47,7 +47,6 @@ class Dataset:
         return [f"{self.prefix}{number:08d}" for number in range(self.owners)]
 
     def items_of(self, number: int) -> int:
-        """Return how many items an owner has."""
         return self.per_owner
 
     def key(self, item: int) -> Key:
@@ -62,7 +61,6 @@ class Dataset:
         return _STAMP.pack(number, timestamp) + _NOISE[start : start + self.value_bytes - _STAMP.size]
 
     def write(self, owner: str, timestamp: int) -> Write:
-        """Return an item to write."""
         return owner, timestamp, self.value(owner, timestamp)
 
     def loads(self, per_call: int) -> Iterator[list[Write]]:

@@ -9,7 +9,7 @@ import asyncio
 import secrets
 import statistics
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -173,8 +173,7 @@ def _medians(found: list[dict[str, float]]) -> dict[str, float]:
     return {name: round(statistics.median(one[name] for one in found), 3) for name in found[0]}
 
 
-async def _delete(table: AsyncTable, owners: Iterable[str], progress: Progress) -> None:
-    names = list(owners)
+async def _delete(table: AsyncTable, names: list[str], progress: Progress) -> None:
     for first in range(0, len(names), _DELETES_AT_ONCE):
         await asyncio.gather(*(table.delete_timeline(name) for name in names[first : first + _DELETES_AT_ONCE]))
         progress(min(len(names), first + _DELETES_AT_ONCE), len(names))

@@ -13,6 +13,7 @@ import itertools
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from typing import Any, Literal, NamedTuple, Protocol, TypeVar
 
 import numpy as np
@@ -295,22 +296,10 @@ def _call_blocking(calls: Iterator[Call], latencies: list[float], deadline: floa
 
 
 def _in_threads(calls: Iterator[Call], callers: int, latencies: list[float], seconds: float) -> None:
-    failed: list[BaseException] = []
     deadline = time.perf_counter() + seconds
-
-    def caller() -> None:
-        try:
-            _call_blocking(calls, latencies, deadline)
-        except BaseException as error:
-            failed.append(error)
-
-    threads = [threading.Thread(target=caller) for _ in range(callers)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    if failed:
-        raise failed[0]
+    with ThreadPoolExecutor(callers) as pool:
+        for caller in as_completed([pool.submit(_call_blocking, calls, latencies, deadline) for _ in range(callers)]):
+            caller.result()
 
 
 # ---------------------------------------------------------------- outside the slices
@@ -353,9 +342,7 @@ async def check(subject: Subject, data: Dataset, rng: np.random.Generator, *, it
         keys = [data.key(item) for item in picked[first : first + 1_000].tolist()]
         found = subject.values(await done(subject.get_many([subject.key(*key) for key in keys]), subject))
         wrong += sum(value != data.value(*key) for key, value in zip(keys, found, strict=True))
-        wrong += sum(
-            [subject.values(await done(subject.get(subject.key(*keys[0])), subject)) != [data.value(*keys[0])]]
-        )
+        wrong += subject.values(await done(subject.get(subject.key(*keys[0])), subject)) != [data.value(*keys[0])]
     return wrong
 
 

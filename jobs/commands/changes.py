@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING
 import click
 
 from ...cluster.base.support import formatting
-from .common import ClusterOptions, cluster_options, config_option, run_async, show, tell, timeout_option
+from .common import ClusterOptions, cluster_options, config_option, show, tell, timeout_option, with_store
 from .expiry_question import ask, expiry_option
 
 if TYPE_CHECKING:
+    from ...cluster.api.connection.cluster_store import ClusterStore
     from ...cluster.model.config.model import Config
 
 
@@ -43,19 +44,16 @@ def show_config(cluster: ClusterOptions) -> None:
 def _shown_config(cluster: ClusterOptions) -> tuple[Config, list[str], list[str]]:
     """See `shown_config`."""
     if cluster.is_local:
-        return run_async(_local_config()), [], []
+        return with_store(cluster.namespace, _local_config), [], []
     from ...actors.control.running_config import shown_config
 
     return shown_config(cluster.namespace)
 
 
-async def _local_config() -> Config:
-    from ...actors.client.connection import connect_async
+async def _local_config(store: ClusterStore) -> Config:
     from ...cluster.model.config.tables import TableConfig
 
-    async with await connect_async() as store:
-        overrides = await store.router_call("set_tables")
-    policies = {name: TableConfig.model_validate(one) for name, one in overrides.items()}
+    policies = {name: TableConfig.model_validate(one) for name, one in (await store.router_call("set_tables")).items()}
     return store.config.model_copy(update={"tables": store.config.tables | policies})
 
 

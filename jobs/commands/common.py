@@ -181,6 +181,11 @@ class ClusterOptions(NamedTuple):
         """The given Ray namespace, or the default one."""
         return self.given_namespace or NAMESPACE
 
+    @property
+    def own_folder(self) -> Path | None:
+        """The data folder. Beside an address only a named one: the default folder may well hold another cluster."""
+        return self.data_dir or (None if self.address else default_data_dir())
+
     def enter(self) -> None:
         """Connect this process to the cluster's Ray. Raises Unavailable, and InvalidRequest if two stores are named."""
         named = self.named
@@ -370,14 +375,9 @@ def warn(text: str) -> None:
     note(f"timetier: {one_line(text, sys.stderr)}")
 
 
-def value_fields(value: bytes) -> dict[str, str]:
-    """Return the JSON field for an item's value: `value`, or `value_base64` if it is not valid UTF-8."""
-    return formatting.text_fields("value", value)
-
-
 def bytes_text(value: bytes) -> str:
     """Return bytes as text, or as base64 if they are not valid UTF-8."""
-    return next(iter(value_fields(value).values()))
+    return next(iter(formatting.text_fields("value", value).values()))
 
 
 def one_line(text: str, file: TextIO | None = None) -> str:
@@ -445,17 +445,12 @@ def run_command(command: click.Command, arguments: list[str] | None) -> int:
     try:
         with warnings.catch_warnings():
             if not os.environ.get("TIMETIER_DEBUG"):
-                warnings.showwarning = _print_warning
+                warnings.showwarning = lambda message, *_, **__: warn(str(message))  # without the source line
             return _run_command(command, arguments)
     finally:
         global _results
         if _results is not None:
             sys.stdout, _results = _results, None
-
-
-def _print_warning(message: Warning | str, *_: Any, **__: Any) -> None:
-    """Print a warning without its source line, which means nothing to the user."""
-    note(f"timetier: {one_line(str(message), sys.stderr)}")
 
 
 class _Terminal(io.StringIO):

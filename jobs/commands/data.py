@@ -10,17 +10,7 @@ import click
 from ...cluster.base.support import formatting
 from ...cluster.errors import Corrupt, InvalidRequest, Unavailable
 from ..time_argument import TIME
-from .common import (
-    ClusterOptions,
-    bytes_text,
-    cluster_options,
-    note,
-    one_line,
-    results,
-    show,
-    table_option,
-    value_fields,
-)
+from .common import ClusterOptions, bytes_text, cluster_options, note, one_line, results, show, table_option
 
 if TYPE_CHECKING:
     from ...cluster.access.requests.pages import Page
@@ -231,11 +221,10 @@ def _count_item(opened: Table, owner: bytes, timestamp: int | str, item_id: byte
 
 
 def _item_fields(item: Item) -> dict[str, Any]:
-    names = {name.replace("value", "id"): text for name, text in value_fields(item.id).items()}
     return {
         "timestamp": item.timestamp,
-        **names,
-        **value_fields(item.value),
+        **formatting.text_fields("id", item.id),
+        **formatting.text_fields("value", item.value),
         "version": item.version,
         "written_us": item.written_us,
     }

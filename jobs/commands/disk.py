@@ -48,7 +48,6 @@ class SilentNode(TypedDict):
 
 
 def listed_disk(node: str, status: DiskStatus) -> ListedDisk:
-    """Return the status of a disk with the name of its node."""
     return {"node": node, **status}
 
 
@@ -326,7 +325,6 @@ def _row(one: ListedDisk | SilentNode) -> list[str]:
 
 
 def _progress(rebuild: RebuildStatus) -> str:
-    """Describe the progress of refilling a disk."""
     if not rebuild.get("files"):
         text = rebuild["phase"]
     else:

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 import click
 
 from ...cluster.base.support import formatting
-from .common import ClusterOptions, bytes_text, cluster_options, note, one_line, show
+from .common import ClusterOptions, cluster_options, note, show
+from .data import cell
 
 if TYPE_CHECKING:
     from ...cluster.access.catalog.owner_pages import OwnerFacts
@@ -58,5 +59,4 @@ def _fields(facts: OwnerFacts) -> dict[str, object]:
 
 
 def _line(facts: OwnerFacts) -> str:
-    owner = one_line(bytes_text(os.fsencode(facts.owner)).replace("\\", "\\\\"))
-    return f"{owner}\t{facts.newest}\t{facts.items}{'' if facts.exact else '+'}"
+    return f"{cell(os.fsencode(facts.owner))}\t{facts.newest}\t{facts.items}{'' if facts.exact else '+'}"

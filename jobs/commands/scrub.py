@@ -92,7 +92,6 @@ def _unread(state: ScrubState) -> int:
 
 
 def scrub_text(states: dict[str, ScrubState]) -> str:
-    """Format the state of each node."""
     rows = [scrub_row(name, state["scrub"], state["repairs"]) for name, state in states.items() if has_scrubbing(state)]
     lines = [table_of(SCRUB_HEADINGS, rows)] if rows else []
     for name, state in states.items():

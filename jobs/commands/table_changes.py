@@ -11,7 +11,8 @@ import click
 
 from ...cluster.base.support import formatting
 from ...cluster.errors import Unavailable
-from .common import ClusterOptions, bytes_text, cluster_options, note, one_line, show
+from .common import ClusterOptions, cluster_options, note, show
+from .data import cell
 
 if TYPE_CHECKING:
     from ...cluster.access.catalog.table_changes import ChangesPage
@@ -35,7 +36,7 @@ def changes(table: str, cursor: str | None, follow: bool, cluster: ClusterOption
     with cluster.open() as store:
         try:
             for page in _pages(store.table(table), cursor, follow=follow):
-                lines = (["restart"] if page.restart else []) + [_line(*one) for one in page.changed]
+                lines = ["restart"] * page.restart + [f"{cell(os.fsencode(o))}\t{v}" for o, v in page.changed]
                 if lines or (cluster.as_json and (page.cursor != cursor or not follow)):
                     changed = [
                         {**formatting.text_fields("owner", os.fsencode(o)), "version": v} for o, v in page.changed
@@ -65,10 +66,6 @@ def _pages(table: Table, cursor: str | None, *, follow: bool) -> Iterator[Change
             cursor, is_waiting = page.cursor, False
             if not (page.more or follow):
                 return
-
-
-def _line(owner: str | bytes, version: int) -> str:
-    return one_line(bytes_text(os.fsencode(owner)).replace("\\", "\\\\")) + f"\t{version}"
 
 
 def _note_cursor(cursor: str | None, cluster: ClusterOptions) -> None:

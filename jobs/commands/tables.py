@@ -299,7 +299,6 @@ def _value_text(field: str, value: Any) -> str:
 
 
 def _differences_text(plan: PolicyEdit) -> str:
-    """Describe how a policy changes."""
     if plan.after is None:
         return "it is not configured, so it can't be used any more"
     omitted = {"timestamps": "times"}  # a policy lacks this key while it has its default
@@ -335,7 +334,6 @@ def _at(plan: PolicyEdit) -> str:
 
 
 def _expiring_text(plan: PolicyEdit) -> str:
-    """Describe what would expire."""
     rows = [
         [formatting.duration(older.age_s), f"{older.items:,}", formatting.size(older.nbytes)] for older in plan.expiring
     ]

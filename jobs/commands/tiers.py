@@ -157,7 +157,6 @@ def _costs_json(costs: Costs) -> dict[str, float]:
 
 
 def survey_text(survey: Survey, prices: PricesConfig, topology: Topology) -> str:
-    """Format the survey as text."""
     parts = [_table_text(tiers, survey.asked_at_us) for tiers in survey.tables] or ["no table has data"]
     parts += [costs_text(survey, prices, topology), _times_text(survey)]
     parts += [f"no response from {node}: {one_line(reason)}" for node, reason in survey.silent.items()]

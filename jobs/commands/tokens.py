@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from ...actors.runtime.ray_session import default_data_dir
 from ...cluster.base.support import formatting
 from ...cluster.base.support.iso_times import iso_ns
 from ...cluster.errors import InvalidRequest, Unavailable
@@ -158,7 +158,7 @@ def rotate(name: str, grace: str, expires: str | None, without_ray: bool, cluste
     """
     from ...cluster.api.http.gateway.tokens import rotate_token
 
-    grace_s, expires_s = _grace_s(grace), _expiry(expires)
+    grace_s, expires_s = _duration_s("--grace", grace, 0, "such as 0s, 10m or 7d"), _expiry(expires)
     rights, secret = _on_store(
         cluster, lambda store: rotate_token(store, name, grace_s, expires_s()), without_ray=without_ray
     )
@@ -220,8 +220,7 @@ def _on_store(cluster: ClusterOptions, work: Callable[[AsyncStore], Awaitable[T]
 def _open_without_ray(cluster: ClusterOptions, why: str) -> AsyncStore:
     from ...actors.client.without_ray import open_store, saved_topology
 
-    # Beside an address, the default folder may well hold another cluster, with tokens of the same names.
-    folder = cluster.data_dir or (None if cluster.address else default_data_dir())
+    folder = cluster.own_folder
     topology = None if folder is None else saved_topology(folder, cluster.namespace)
     if topology is None:
         raise Unavailable(f"{why}. Without Ray, this command needs the --data-dir of a running storage node")
@@ -247,33 +246,22 @@ def _expiry(text: str | None) -> Callable[[], float | None]:
     return lambda: time.time() + lasts_s if at_ns is None else at_ns / 1e9
 
 
-def _grace_s(text: str) -> float:
+def _duration_s(option: str, text: str, least_s: float, wanted: str) -> float:
+    """Return the seconds of an option. `wanted`: describes valid durations in the error."""
     from ...cluster.base.support.durations import parse_duration
     from ...cluster.model.config.fields import MAX_DURATION_S
 
-    try:
-        grace_s = parse_duration(text)
-    except (ValueError, OverflowError):
-        grace_s = -1.0
-    if not 0 <= grace_s <= MAX_DURATION_S:
-        raise click.UsageError(f"--grace={text!r}: pass a duration such as 0s, 10m or 7d")
-    return grace_s
+    with suppress(ValueError, OverflowError):
+        if least_s <= (seconds := parse_duration(text)) <= MAX_DURATION_S:
+            return seconds
+    raise click.UsageError(f"{option}={text!r}: pass a duration {wanted}")
 
 
 def _bound_s(option: str, text: str | None) -> float | None:
     """Return the seconds of `--max-ahead` or `--max-behind`; None for no bound."""
     if text is None or text == _ANY:
         return None
-    from ...cluster.base.support.durations import parse_duration
-    from ...cluster.model.config.fields import MAX_DURATION_S
-
-    try:
-        bound_s = parse_duration(text)
-    except (ValueError, OverflowError):
-        bound_s = 0.0
-    if not 1 <= bound_s <= MAX_DURATION_S:
-        raise click.UsageError(f"{option}={text!r}: pass a duration from 1s to 250y, such as 5m or 7d, or `{_ANY}`")
-    return bound_s
+    return _duration_s(option, text, 1, f"from 1s to 250y, such as 5m or 7d, or `{_ANY}`")
 
 
 def _fields(rights: Rights) -> dict[str, Any]:

@@ -239,7 +239,6 @@ async def check_files(store: AsyncStore, table: bytes | None = None) -> StoredFi
 
 
 def _report_json(report: VerifyReport) -> dict[str, Any]:
-    """Return the report as one JSON object."""
     listed = report.differing + report.behind + report.undecided + report.mended
     return {
         "ok": report.ok and not report.stale_caches,

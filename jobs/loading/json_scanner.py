@@ -13,6 +13,7 @@ import msgspec
 
 Path = tuple[str, ...]
 
+_MAX_STRING_BYTES = 4 << 20
 _MAX_LISTS = 1_000
 _MAX_NAMES = 1_000  # of one list
 _SPACE = re.compile(rb"[\s\x1e]*")  # 0x1E precedes each record of a JSON text sequence (RFC 7464)
@@ -212,9 +213,7 @@ def _text(name: bytes) -> str:
         return name.decode(errors="replace")
 
 
-def lists_of_objects(
-    blocks: Iterable[bytes], is_found: Callable[[set[str]], bool], max_string: int = 4 << 20
-) -> dict[Path, set[str]]:
+def lists_of_objects(blocks: Iterable[bytes], is_found: Callable[[set[str]], bool]) -> dict[Path, set[str]]:
     """Return the paths of all lists of objects in a JSON text, with the names in their objects.
 
     Objects at the top count as a list with an empty path. The text may be cut off anywhere. `is_found`: decides by
@@ -258,6 +257,6 @@ def lists_of_objects(
         else:
             at = len(data)
         data = data[at:]
-        if len(data) > max_string:
+        if len(data) > _MAX_STRING_BYTES:
             data, _ = _without_text(data)
     return lists
