@@ -166,10 +166,6 @@ class Format(NamedTuple):
     encode: Callable[[Iterable[pa.RecordBatch]], Iterator[bytes]]
     join: Callable[[Iterable[bytes]], Iterator[bytes]]
 
-    def __call__(self, batches: Iterable[pa.RecordBatch]) -> Iterator[bytes]:
-        """Yield the file of these items."""
-        return self.join(self.encode(batches))
-
 
 FORMATS = {
     "parquet": Format(_row_groups, _parquet),

@@ -10,6 +10,8 @@ import asyncio
 import os
 import sys
 import uuid
+from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 
 import click
@@ -59,16 +61,7 @@ def _give_way(run: str, other: str, purge: bool) -> bool:
 
 
 async def _run(
-    namespace: str,
-    tables: tuple[str, ...],
-    before: int | str | None,
-    by_event_time: bool,
-    run: str,
-    take_over: bool,
-    check_files: bool,
-    purge: bool,
-    keep_changes: bool,
-    every_s: float | None,
+    namespace: str, run: str, take_over: bool, purge: bool, sink: Callable[[ClusterStore], Awaitable[SinkReport]]
 ) -> bool:
     async with await connect_async(namespace=namespace) as store:
         if reason := why_too_old(store.view.routing.topology.cluster_version):  # a user may submit an old release
@@ -76,18 +69,7 @@ async def _run(
         if other := await _other_run(store, run, take_over):
             return _give_way(run, other, purge)
         start_log(Path(store.config.data_dir), "sink")
-        report = await sink_once(
-            store,
-            run,
-            tables,
-            before,
-            by_event_time=by_event_time,
-            check_files=check_files,
-            purge=purge,
-            keep_changes=keep_changes,
-            warn=_warn,
-            every_s=every_s,
-        )
+        report = await sink(store)
         print(report.to_json(), flush=True)
         for error in report.errors:
             _warn(error)
@@ -130,11 +112,21 @@ def main(
     """Move old items to the cold tier."""
     if every_s and (tables or before is not None or by_event_time or purge):
         raise click.UsageError("--every can't be combined with --table, --before, --by-event-time or --purge")
+    run = run or run_name()
+    sink = partial(
+        sink_once,
+        run=run,
+        tables=tables,
+        before=before,
+        by_event_time=by_event_time,
+        check_files=check_files,
+        purge=purge,
+        keep_changes=keep_changes,
+        warn=_warn,
+        every_s=every_s,
+    )
     try:
-        run = run or run_name()
-        ok = asyncio.run(
-            _run(namespace, tables, before, by_event_time, run, take_over, check_files, purge, keep_changes, every_s)
-        )
+        ok = asyncio.run(_run(namespace, run, take_over, purge, sink))
     except TimeTierError as error:
         print(f"timetier sink: {error}", file=sys.stderr)
         ok = False

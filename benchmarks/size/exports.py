@@ -33,7 +33,8 @@ async def _export(store: AsyncStore, path: Path, selection: Selection) -> None:
         return asyncio.run_coroutine_threadsafe(call, loop).result()
 
     scan = TableScan(access_to(table), run, DatasetColumns(table.policy, text=False, times=False))
-    pieces = FORMATS["parquet"](Tally().watch(scan.batches(selection)))
+    encode, join = FORMATS["parquet"]
+    pieces = join(encode(Tally().watch(scan.batches(selection))))
     await asyncio.to_thread(ExportFile(str(path), overwrite=True).write, pieces)
 
 

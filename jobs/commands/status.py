@@ -108,7 +108,6 @@ def headline_and_alarms(found: ClusterStatus) -> list[str]:
 
 
 def note_line(note: Note) -> str:
-    """Format a note of the status."""
     return f"{'WARNING' if note['kind'] == MAY_END else 'note'}: {one_line(note['text'])}"
 
 

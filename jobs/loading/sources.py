@@ -63,25 +63,18 @@ class RecordChunk:
     records: list[dict[str, Any]]
     rows: list[int]
 
-    @property
-    def batch(self) -> pa.RecordBatch:
-        """The rows as columns, to inspect any chunk alike. Raises ArrowException if a field has several types."""
-        return pa.RecordBatch.from_struct_array(pa.array(self.records))
-
 
 @dataclass(frozen=True)
 class Source:
     """An open file.
 
     * `names`: its columns, or None if each row has its own.
-    * `total`: number of rows, if known.
     * `notes`: what was assumed to read the file, each one sentence; complete when the last chunk has been read.
     * `layout`: how the columns were found ("separated by commas"), for messages about a missing one.
     * `in_utc`: columns of times that name no zone, but whose type is in UTC by definition.
     """
 
     names: list[str] | None
-    total: int | None
     chunks: Iterator[ColumnChunk | RecordChunk]
     notes: list[str] = field(default_factory=list)
     layout: str = ""
@@ -89,23 +82,19 @@ class Source:
 
 
 def open_source(
-    place: InputPlace | Path,
-    rejects: Rejects,
-    options: FileOptions | str | None = None,
-    wanted: Sequence[str] = (),
+    place: InputPlace | Path, rejects: Rejects, options: FileOptions | None = None, wanted: Sequence[str] = ()
 ) -> Source:
     """Open a file. Rows that can't be parsed go to `rejects`.
 
-    `options`: a text is the format. `wanted`: the columns that the caller needs (`Columns.used`); they identify the
-    header line, the separator and the list of records.
+    `wanted`: the columns that the caller needs (`Columns.used`); they identify the header line, the separator
+    and the list of records.
 
     Raises InvalidRequest, here or from the chunks, when the file as a whole can't be read. Its field `is_empty` is set
     if that is only because the file has nothing in it.
     """
     if isinstance(place, Path):
         place = InputPlace.of(place)
-    if not isinstance(options, FileOptions):
-        options = FileOptions(format=options)
+    options = options or FileOptions()
     if place.path is not None and not place.path.is_file():
         file_format(place.name, options.format)
         raise InvalidRequest(f"{place.name} is not a file: pass an existing one")
@@ -124,7 +113,7 @@ def open_source(
             source = _open_json(place, rejects, options, wanted, notes)
         elif kind == "whatsapp":
             chat = read_chat(_open_utf8(place, options, notes), rejects, wanted, notes)
-            source = Source(None, None, (RecordChunk(*chunk) for chunk in chat), notes)
+            source = Source(None, (RecordChunk(*chunk) for chunk in chat), notes)
         else:
             source = _open_csv(place, rejects, options, wanted, notes, "\t" if kind == "tsv" else ",")
     except _UNREADABLE as error:
@@ -244,7 +233,7 @@ def _open_parquet(place: InputPlace, wanted: Sequence[str], notes: list[str]) ->
         if not names and not batches.rows:  # as pandas writes an empty frame
             raise InvalidRequest(f"{place.name} is empty: it has neither rows nor columns", is_empty=True)
         on_error.pop_all()
-    return Source(names, batches.rows, chunks, notes, in_utc=batches.int96)
+    return Source(names, chunks, notes, in_utc=batches.int96)
 
 
 def _open_arrow(place: InputPlace, rejects: Rejects, wanted: Sequence[str], notes: list[str]) -> Source:
@@ -252,7 +241,7 @@ def _open_arrow(place: InputPlace, rejects: Rejects, wanted: Sequence[str], note
         schema, batches = read_arrow(on_error.enter_context(_random_access(place, pa.memory_map)), place.name, rejects)
         names, chunks = _tidy(schema, _numbered(batches), wanted, place.name, notes)
         on_error.pop_all()
-    return Source(names, None, chunks, notes)
+    return Source(names, chunks, notes)
 
 
 def _random_access(place: InputPlace, open_local: Callable[[str], pa.NativeFile]) -> pa.NativeFile:
@@ -335,7 +324,7 @@ def _open_json(
 
     where = find_records(open_file, options.records, wanted, place.name, notes)
     chunks = read_json(open_file, where, rejects, notes, wanted, options.max_record_mb << 20)
-    return Source(None, None, (RecordChunk(*chunk) for chunk in chunks), notes)
+    return Source(None, (RecordChunk(*chunk) for chunk in chunks), notes)
 
 
 def _open_csv(
@@ -358,4 +347,4 @@ def _open_csv(
             arrays = [pa.array(column, pa.string()) for column in columns]
             yield ColumnChunk(pa.RecordBatch.from_arrays(arrays, layout.names), np.array(rows, dtype=np.int64))
 
-    return Source(layout.names, None, chunks(), notes, layout.describe())
+    return Source(layout.names, chunks(), notes, layout.describe())

@@ -40,7 +40,7 @@ def batches_of(items: dict[Key, bytes], rows: int = 3) -> list[pa.RecordBatch]:
 
 
 def exported(items: dict[Key, bytes], file_format: str) -> bytes:
-    return b"".join(FORMATS[file_format](batches_of(items)))
+    return b"".join(FORMATS[file_format].join(FORMATS[file_format].encode(batches_of(items))))
 
 
 def out_and_in(items: dict[Key, bytes], file_format: str, unit: str = "us") -> dict[Key, bytes]:
@@ -110,7 +110,8 @@ def test_no_cell_of_a_csv_file_is_a_formula(text: bytes) -> None:
 def test_bytes_leave_while_batches_come(file_format: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(export, "ROW_GROUP_BYTES", 25_000)
     items = {(b"a", at, b""): seeded.randbytes(10_000) for at in range(20)}
-    pieces = list(FORMATS[file_format](batches_of({key: value})[0] for key, value in items.items()))
+    encode, join = FORMATS[file_format]
+    pieces = list(join(encode(batches_of({key: value})[0] for key, value in items.items())))
     assert max(map(len, pieces)) < 40_000
     if file_format == "parquet":
         assert pa.parquet.read_table(io.BytesIO(b"".join(pieces)))["value"].to_pylist() == list(items.values())

@@ -366,7 +366,7 @@ def test_notices_in_a_chat_and_lines_before_it_are_rejected(tmp_path: Path) -> N
     path = tmp_path / "chat.txt"
     path.write_text("Chat\n2024-01-15, 09:00 - Ada joined\n2024-01-15, 09:00 - Ada: Hi\n")
     table = MemoryTable()
-    report = load_file(table, path, Columns("name", "time"), file_format="whatsapp", times=in_utc())
+    report = load_file(table, path, Columns("name", "time"), files=FileOptions(format="whatsapp"), times=in_utc())
     assert (report.loaded, report.reasons) == (1, {"no message of a chat": 1, "owner is missing": 1})
 
 

@@ -377,7 +377,7 @@ def test_json_by_columns_is_refused_with_what_to_do(tmp_path: Path) -> None:
 
 def test_records_can_be_seen_as_columns(tmp_path: Path) -> None:
     (chunk,) = open_source(write(tmp_path / "rows.json", ARRAY), Rejects()).chunks
-    assert chunk.batch.to_pylist() == ROWS
+    assert chunk.records == ROWS
 
 
 def test_nan_becomes_null_in_json(tmp_path: Path) -> None:

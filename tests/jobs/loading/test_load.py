@@ -179,8 +179,8 @@ def test_a_file_that_can_not_be_read_is_answered_with_what_to_do(tmp_path: Path)
     with pytest.raises(InvalidRequest, match=r"pass --format with one of parquet, arrow, csv, tsv, jsonl"):
         load_file(table, tmp_path / "rows.txt", COLUMNS)
     with pytest.raises(InvalidRequest, match="unknown --format 'xml'"):
-        load_file(table, tmp_path / "rows.txt", COLUMNS, file_format="xml")
-    assert load_file(table, tmp_path / "rows.txt", COLUMNS, file_format="csv").loaded == 1
+        load_file(table, tmp_path / "rows.txt", COLUMNS, files=FileOptions(format="xml"))
+    assert load_file(table, tmp_path / "rows.txt", COLUMNS, files=FileOptions(format="csv")).loaded == 1
     (tmp_path / "empty.csv").write_text("")
     with pytest.raises(InvalidRequest, match="is empty: a CSV file must begin with a header line"):
         load_file(table, tmp_path / "empty.csv", COLUMNS)
@@ -188,7 +188,7 @@ def test_a_file_that_can_not_be_read_is_answered_with_what_to_do(tmp_path: Path)
     with pytest.raises(InvalidRequest, match="more than one column is named 'who'"):
         load_file(table, tmp_path / "twice.csv", COLUMNS)
     with pytest.raises(InvalidRequest, match="is the file to load"):
-        load_file(table, tmp_path / "rows.txt", COLUMNS, file_format="csv", rejects=tmp_path / "rows.txt")
+        load_file(table, tmp_path / "rows.txt", COLUMNS, files=FileOptions(format="csv"), rejects=tmp_path / "rows.txt")
     with pytest.raises(InvalidRequest, match="can't be written"):
         load_file(table, tmp_path / "rows.txt", COLUMNS, rejects=tmp_path / "nowhere" / "rejects")
 
