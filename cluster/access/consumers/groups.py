@@ -91,7 +91,6 @@ def announce_groups(view: View) -> Script[WriteClocks]:
 
 
 def remove_groups_of(view: View, table: str) -> Script[None]:
-    """Remove all groups of a table."""
     for its_table, name in (yield from list_groups(view)):
         if its_table == table:
             yield from Group(view, table, name).remove()

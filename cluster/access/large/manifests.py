@@ -65,7 +65,6 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True)
 
     @property
     def key(self) -> bytes:
-        """Its item key."""
         return item_key(MANIFEST_TIMESTAMP, self.upload)
 
     @property

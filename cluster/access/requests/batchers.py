@@ -573,5 +573,4 @@ class Batchers(Generic[Q, R]):
         }
 
     async def close(self, grace_s: float = 1.0) -> None:
-        """Close all batchers."""
         await asyncio.gather(*[batcher.close(grace_s) for batcher in self._batchers.values()])

@@ -30,7 +30,6 @@ _new_page: Callable[[tuple[list[Item], int, str | None]], Page] = partial(tuple.
 
 
 def to_pages(results: PageResults) -> list[Page[Any]]:
-    """Convert results to pages."""
     tokens = page_tokens(results.items, bytes(results.more))
     if tokens is None:
         tokens = [

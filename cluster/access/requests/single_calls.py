@@ -67,6 +67,5 @@ def read_stored_pages(view: View, queries: ReadQueries, timeout_s: float) -> Scr
 
 
 def read_version(view: View, timeline: bytes, timeout_s: float) -> Script[int]:
-    """Return the version of a timeline."""
     empty_page = ReadQueries([timeline], [timestamp_floor(MIN_TIMESTAMP)], [1])
     return (yield from read_stored_pages(view, empty_page, timeout_s)).versions[0]

@@ -100,7 +100,6 @@ def _check_range_index(schema: pa.Schema) -> None:
 
 
 def _arrow_cells(column: pa.Array, field: pa.Field, times: FrameTimes) -> Iterator[Any]:
-    """Yield the cells of a column."""
     try:
         if field.name != "value":
             column = _unwrapped(column, field)
@@ -234,7 +233,6 @@ def _check_unused_index(index: Any, owners: Any, timestamps: Any) -> None:
 
 
 def _pandas_cells(column: Any, name: str, times: FrameTimes) -> Iterable[Any]:
-    """Return the cells of an array of pandas."""
     import pandas as pd
 
     dtype = column.dtype.categories.dtype if isinstance(column.dtype, pd.CategoricalDtype) else column.dtype

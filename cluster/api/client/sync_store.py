@@ -57,17 +57,14 @@ class _BorrowedThread:
         self._stopped = False
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """See `LoopThread.run`."""
         self._check(coroutine)
         return self._owner.run(coroutine)
 
     def run_short(self, coroutine: Coroutine[Any, Any, T], takes_iterable: bool) -> T:
-        """See `LoopThread.run_short`."""
         self._check(coroutine)
         return self._owner._thread.run_short(coroutine, takes_iterable)
 
     def submit(self, coroutine: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
-        """See `LoopThread.submit`."""
         self._check(coroutine)
         return self._owner.begin(coroutine)
 
@@ -592,7 +589,6 @@ def _abandon(store: TableStore, thread: LoopThread) -> None:
 
 
 def _close_with_thread(store: TableStore, thread: LoopThread) -> None:
-    """Close a store and its thread."""
     try:
         if not thread.is_current():
             thread.run(store.close())

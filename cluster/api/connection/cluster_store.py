@@ -159,7 +159,6 @@ class ClusterStore(AsyncStore):
 
 
 def outlook_of(status: RouterStatus, config: SinkConfig) -> SinkOutlook:
-    """Return the outlook of the sink from the Router's status."""
     sink = status.get("sink", SinkStatus(schedule="", next_at=None, alarm=""))
     runs = status.get("runs", [])
     last = runs[-1] if runs else SinkRun(run="", state="")

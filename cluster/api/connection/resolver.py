@@ -44,7 +44,6 @@ class Resolver(ABC):
         """Return the connection, for a caller that can't await. It may block, and any thread may call it."""
 
     async def connected(self) -> TableStore:
-        """Return the connection."""
         return self.current()
 
     async def forward(self, call: Coroutine[Any, Any, T]) -> T:

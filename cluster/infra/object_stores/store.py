@@ -72,5 +72,4 @@ def group_folder(group: int) -> str:
 
 
 def file_key(group: int, file: str) -> str:
-    """Return the key of a cold file."""
     return f"{group_folder(group)}/{file}"

@@ -161,7 +161,6 @@ class View:
         self.suspicion.set_topology(topology)
 
     def next_request_ids(self, count: int) -> list[bytes]:
-        """Return `count` request ids."""
         head = stamp_at(self.wall_s()) + self._id_prefix
         return list(map(_REQUEST_ID.pack, repeat(head, count), self._id_numbers))
 

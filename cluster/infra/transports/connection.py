@@ -71,7 +71,6 @@ class Cork:
 
     @classmethod
     def of(cls, loop: asyncio.AbstractEventLoop) -> Cork:
-        """Return the cork of a loop."""
         cork = cls._by_loop.get(loop)
         if cork is None:
             cork = cls._by_loop[loop] = cls()
@@ -84,7 +83,6 @@ class Cork:
         self.waiting.append(connection)
 
     def flush(self) -> None:
-        """Flush all connections."""
         waiting, self.waiting = self.waiting, []
         for connection in waiting:
             connection.flush()

@@ -52,7 +52,6 @@ def check_secret(secret: bytes) -> bytes:
 
 
 def new_nonce(*, offers_compression: bool, is_reserved: bool = False, is_spare: bool = False) -> bytes:
-    """Return a nonce for one connection."""
     offer = COMPRESSION_OFFER if offers_compression else b""
     mark = SPARE if is_spare else RESERVED if is_reserved else b""
     return mark + os.urandom(NONCE_BYTES - len(mark) - len(offer)) + offer

@@ -16,7 +16,6 @@ class TransportLayer:
         self._transport = transport
 
     def send(self, node: str, message: Message) -> bool:
-        """Send a one-way message."""
         return self._transport.send(node, message)
 
     def is_at_work(self, node: str) -> bool:

@@ -21,7 +21,6 @@ _NOT_PLAIN = re.compile(r"[^\w .()+-]", re.ASCII)
 
 
 def default_name(table: str, timestamp: int, content_type: str) -> str:
-    """Return a name for an item."""
     extension = _EXTENSIONS.get(content_type.partition(";")[0].strip().lower(), "")
     return f"{table.replace('.', '_')}-{timestamp}{extension}"
 
