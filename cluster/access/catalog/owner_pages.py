@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import binascii
 from contextlib import suppress
 from itertools import repeat
 from typing import NamedTuple
@@ -64,10 +63,8 @@ def cursor_of(after: str | None, table: bytes, buckets: int) -> bytes:
         return bucket_prefix(0)
     place = b""
     if isinstance(after, str):
-        try:
+        with suppress(ValueError):
             place = base64.b64decode(after + "=" * (-len(after) % 4), altchars=b"-_", validate=True)
-        except (binascii.Error, ValueError):
-            place = b""
     if not _BUCKET_BYTES <= len(place) <= _BUCKET_BYTES + 2 + MAX_OWNER_BYTES or bucket_of(place) >= buckets:
         raise InvalidRequest(f"after={after!r} is not a page token: pass the `next` of a page of owners")
     return place[:_BUCKET_BYTES] + bytes((len(table),)) + table + place[_BUCKET_BYTES:]

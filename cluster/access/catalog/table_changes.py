@@ -49,6 +49,7 @@ from ...model.messages import (
 from ...model.messages.owners import MAX_UNREAD
 from ...model.placement.rebalancing import Rebalancing, moving_buckets
 from ...model.timelines.partitions import ALL_PARTITIONS, has_timeline
+from ..requests.item_refusals import text_if_utf8
 
 PAGE_TIMELINES = 2_000  # asked for in one call, of the journals and of the scans each
 _PATIENT_ATTEMPTS = 4  # to reach a replica that would save a restart
@@ -413,12 +414,4 @@ def bad_cursor(text: object) -> InvalidRequest:
 
 def with_text_owners(page: ChangesPage) -> ChangesPage:
     """Return the page with each owner as a str, if it is UTF-8."""
-    return page._replace(changed=[ChangedOwner(as_text(owner), version) for owner, version in page.changed])
-
-
-def as_text(owner: str | bytes) -> str | bytes:
-    """Return an owner as a str, if it is UTF-8."""
-    try:
-        return owner.decode() if isinstance(owner, bytes) else owner
-    except UnicodeDecodeError:
-        return owner
+    return page._replace(changed=[ChangedOwner(text_if_utf8(owner), version) for owner, version in page.changed])

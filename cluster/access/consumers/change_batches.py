@@ -52,9 +52,9 @@ from ...model.messages.deletion_summary import DeletionSummary
 from ...model.timelines.heads import length_of
 from ...model.timelines.packed_items import Item
 from ..catalog.drop_links import read_links
-from ..catalog.table_changes import as_text
 from ..requests.changes import Change, changes_of
 from ..requests.columns import has_head
+from ..requests.item_refusals import text_if_utf8
 from ..requests.read_requests import ReadQueries
 from ..requests.reads_and_writes import read_items, read_pages
 from .group_calls import OwnerChanges, Wanted, unreadable
@@ -220,7 +220,7 @@ def _horizons(view: View, found: Sequence[TimelineChanges]) -> Script[dict[int, 
 
 
 def _from_log(place: Place, found: TimelineChanges, horizon: int) -> OwnerChanges:
-    owner, version, size = as_text(place.owner), place.position, 0
+    owner, version, size = text_if_utf8(place.owner), place.position, 0
     changes: list[Change] = []
     entries: Iterable[WatchedEntry] = found.entries
     if (puts := found.puts) is not None:

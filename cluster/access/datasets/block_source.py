@@ -17,8 +17,7 @@ from __future__ import annotations
 import os
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from collections.abc import Sequence
 
 from ...base.support.backoff import pause_before_s
 from ...errors import Corrupt, InvalidRequest, Unavailable
@@ -33,11 +32,10 @@ from ...infra.transports.connection import host_id
 from ...model.blocks.block import checksum
 from ...model.messages import AskFilePaths, BlockBytes, BlockRead, Failure, FilePaths, FilePiece, FileRead
 from ...model.placement.cold_placement import ObjectPrefix
+from .access import RunOnLoop
 from .direct_reads import DirectReads, OpenStore
 from .live_blocks import LiveBlock, ranges_of
 from .overlays import OverlaySettings, read_overlays
-
-T = TypeVar("T")
 
 MAX_PARALLEL_READS = 4  # per fragment, from the cold nodes
 _CALL_TIMEOUT_S = 10.0
@@ -57,7 +55,7 @@ class BlockSource:
         self,
         view: View,
         transport: Transport,
-        run: Callable[[Coroutine[Any, Any, Any]], Any],
+        run: RunOnLoop,
         table: bytes,
         *,
         host: str = "",

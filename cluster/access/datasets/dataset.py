@@ -27,6 +27,7 @@ from ...former_paths import pickled_by_former_path
 from ...model.blocks.block import SCHEMA, decode_block
 from ...model.blocks.ipc_file import head_of, message_of, tail_of
 from ...model.placement.topology import TablePolicy
+from ..requests.item_refusals import text_if_utf8
 from .arrow_threads import called_by_arrow, end_scans_at_exit
 from .live_blocks import Fragment, LiveBlock, visible_rows
 
@@ -101,16 +102,8 @@ def _check_text(owners: pa.Array) -> None:
     try:
         owners.cast(pa.string())
     except pa.ArrowInvalid:
-        bad = next(owner for owner in owners.to_pylist() if not _is_text(owner))
+        bad = next(owner for owner in owners.to_pylist() if isinstance(text_if_utf8(owner), bytes))
         raise InvalidRequest(f"text=True, but owner {bad!r} is not UTF-8: omit `text`") from None
-
-
-def _is_text(owner: bytes) -> bool:
-    try:
-        owner.decode()
-    except UnicodeDecodeError:
-        return False
-    return True
 
 
 def fragment_file(fragment: Fragment, shape: DatasetColumns, read: ReadBlocks) -> pa.Buffer:
@@ -184,14 +177,6 @@ class VirtualFiles(fs.FileSystemHandler):  # type: ignore[misc]  # pyarrow is un
 
     def normalize_path(self, path: str) -> str:
         return path
-
-    def __eq__(self, other: object) -> bool:
-        return self is other
-
-    def __ne__(self, other: object) -> bool:
-        return self is not other
-
-    __hash__ = object.__hash__
 
     def __reduce__(self) -> Any:
         raise InvalidRequest(

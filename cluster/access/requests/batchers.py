@@ -34,6 +34,7 @@ from ...base.support.callers import Callers
 from ...base.support.formatting import seconds
 from ...base.support.task_runner import TaskRunner
 from ...errors import InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable
+from ...infra.scripting.drive import OnPingReply
 from ...model.config import defaults
 from .batch import MAX_TIMEOUT_FACTOR
 from .congestion_window import CongestionWindow, cost_of
@@ -45,9 +46,6 @@ class Sliceable(Sized, Protocol):
     def __getitem__(self, part: slice, /) -> Any:
         """Return a part of them, of the same type."""
 
-
-OnPingReply = Callable[[float], None]
-"""Called when a node that is slow to respond to a batch answers a ping, with the seconds that the ping took."""
 
 Q = TypeVar("Q", bound=Sized)
 R = TypeVar("R", bound=Sliceable)

@@ -27,10 +27,10 @@ def named_by_key(error: Rejected, timeline: bytes, key: bytes) -> Rejected:
     return named(error, split_timeline(timeline)[2], *split_item_key(key))
 
 
-def text_if_utf8(owner: bytes) -> str | bytes:
-    """Return an owner as errors have it."""
+def text_if_utf8(owner: str | bytes) -> str | bytes:
+    """Return an owner as errors and changes have it."""
     try:
-        return owner.decode()
+        return owner.decode() if isinstance(owner, bytes) else owner
     except UnicodeDecodeError:
         return owner
 

@@ -78,8 +78,8 @@ class TopologyPoller:
                 reason = str(error) or type(error).__name__
                 failing_since = failing_since if failures else self._view.now()
                 if reason != told and self._view.now() - failing_since >= _QUIET_S:
-                    told = reason
-                    _log.warning("can't update the topology, continuing with epoch %d: %s", self._epoch(), reason)
+                    told, epoch = reason, self._view.routing.topology.epoch
+                    _log.warning("can't update the topology, continuing with epoch %d: %s", epoch, reason)
                 self.last_error = reason
                 pause_s = doubled_s(pause_s, failures, LONGEST_PAUSE_S)
                 failures += 1
@@ -92,6 +92,3 @@ class TopologyPoller:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, pause_s - SHORTEST_PAUSE_S)):
                 await self._wanted.wait()
-
-    def _epoch(self) -> int:
-        return self._view.routing.topology.epoch

@@ -66,7 +66,8 @@ class LoneCalls:
 
     async def drive(self, script: Script[T], transport: Transport) -> T:
         """Run a script that begins in a caller's thread. `transport`: the store's."""
-        complete, answers = self._complete if transport is self._watch else _never, None
+        complete: Callable[[_Round], bool] = self._complete if transport is self._watch else lambda _: False
+        answers: list[Any] | None = None
         while True:
             try:
                 this = _Round(script.send(answers), complete)
@@ -189,7 +190,3 @@ class _TakingOver(TransportLayer):
 
     async def close(self) -> None:
         """Do nothing: the transport below is the store's."""
-
-
-def _never(_: _Round) -> bool:
-    return False

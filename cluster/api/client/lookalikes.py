@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import unicodedata
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Literal
 
 from ...model.keys import MAX_OWNER_BYTES
@@ -49,10 +50,8 @@ def _variants(text: str) -> Iterator[bytes]:
         for beginning in _BEGINNINGS:
             yield (beginning + core).encode()
         yield unicodedata.normalize(form, text).encode()
-    try:
+    with suppress(UnicodeEncodeError):
         yield unicodedata.normalize("NFC", bare).encode("latin-1")
-    except UnicodeEncodeError:
-        return
 
 
 def _bare(text: str) -> str:

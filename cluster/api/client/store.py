@@ -38,7 +38,7 @@ from ...access.consumers.group_calls import GroupCalls
 from ...access.consumers.groups import Group, remove_groups_of
 from ...access.large.collector import Collector
 from ...access.requests import spans
-from ...access.requests.batchers import BatcherKey, BatcherLimits, Batchers, OnPingReply
+from ...access.requests.batchers import BatcherKey, BatcherLimits, Batchers
 from ...access.requests.columns import has_head
 from ...access.requests.group_probes import GroupProber
 from ...access.requests.keyed_writes import IdempotencyKey, write_all_once, write_one_once
@@ -53,7 +53,7 @@ from ...base.support.callers import Callers
 from ...base.support.public_names import public
 from ...base.support.shared_timer import SharedTimer
 from ...errors import BadValue, Corrupt, InvalidRequest, TimeTierError, Unavailable, with_results
-from ...infra.scripting.drive import drive
+from ...infra.scripting.drive import OnPingReply, drive
 from ...infra.scripting.effects import CallFailed, Script
 from ...infra.scripting.health.speed_watch import SpeedWatch
 from ...infra.scripting.view import ClientSettings, View

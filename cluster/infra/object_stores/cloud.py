@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import builtins
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any, TypeVar
 
 from ...errors import ConfigError, Unavailable
@@ -35,8 +36,6 @@ def open_store(url: str, endpoint: str = "", region: str = "") -> ObjectStore:
 
 
 class _CloudStore:
-    """Implements `ObjectStore`."""
-
     def __init__(self, url: str, connect: Callable[[], Any]) -> None:
         self._url = url
         self._connect = connect
@@ -78,10 +77,8 @@ class _CloudStore:
         ]
 
     async def remove(self, key: str) -> None:
-        try:
+        with suppress(NoSuchKey):
             await self._request("remove", lambda: self._store.delete_async(key))
-        except NoSuchKey:
-            return
 
     async def _request(self, kind: str, send: Callable[[], Awaitable[T]], nbytes: int = 0) -> T:
         timeout_s = TIMEOUT_S + nbytes / _SLOWEST_BYTES_PER_S

@@ -73,13 +73,10 @@ def verdict(reports: Mapping[int, DigestReport], asked: int) -> str:
     if len(alike) == asked and len(set(alike)) == 1:
         return EQUAL  # as nearly all are; a storage node compares between its clients' requests
     known = list(comparable_reports(reports).values())
-    digests: dict[tuple[int, int], set[bytes]] = {}
-    for answer in known:
-        digests.setdefault((answer.version, answer.system), set()).add(answer.digest)
-    if any(len(found) > 1 for found in digests.values()):
-        # An outlier can be identified only when all replicas have reported the same version.
-        return DIFFERS if len(digests) == 1 and len(known) == asked else UNDECIDED
-    return EQUAL if len(digests) == 1 and len(known) == asked else UNDECIDED
+    # An outlier can be identified only when all replicas have reported the same version.
+    if len(known) != asked or len({(one.version, one.system) for one in known}) != 1:
+        return UNDECIDED
+    return EQUAL if len({one.digest for one in known}) == 1 else DIFFERS
 
 
 def comparable_reports(reports: Mapping[int, DigestReport]) -> dict[int, DigestReport]:

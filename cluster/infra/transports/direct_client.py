@@ -99,7 +99,8 @@ class DirectTransport:
         self.counters.totals["calls"] += 1
         peer = self._peers.get(node)
         if peer is None:
-            raise CallError(self._why_unknown(node), sent=False)
+            why = "the transport is closed" if self._closed else f"no address of {node} is known"
+            raise CallError(why, sent=False)
         connection = peer.connection
         if connection is None:
             started_s = asyncio.get_running_loop().time()
@@ -169,9 +170,6 @@ class DirectTransport:
         for peer in peers:
             peer.close("the transport is closed")
         await asyncio.gather(*(peer.ended() for peer in peers))
-
-    def _why_unknown(self, node: str) -> str:
-        return "the transport is closed" if self._closed else f"no address of {node} is known"
 
 
 class Peer:

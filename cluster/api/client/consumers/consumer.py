@@ -16,12 +16,12 @@ from operator import attrgetter
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
-from ....access.catalog.table_changes import as_text
 from ....access.consumers.group_calls import LEAST_TAKEOVER_S, MOST_AT_ONCE, MOST_TAKEOVER_S, checked_group
 from ....access.consumers.state import Delivery, Options, Outcome
 from ....access.consumers.sweeps import Sweep
 from ....access.consumers.work_keys import work_key
 from ....access.requests.changes import Change
+from ....access.requests.item_refusals import text_if_utf8
 from ....access.requests.keyed_writes import OnceKey
 from ....access.requests.work_attempts import Written
 from ....base.support.public_names import public
@@ -81,7 +81,7 @@ class BaseWork(Generic[V]):
     @property
     def owner(self) -> str | bytes:
         """The owner whose timeline has changed: a `str` if it is UTF-8."""
-        return as_text(self._delivery.batch.owner)
+        return text_if_utf8(self._delivery.batch.owner)
 
     @property
     def changes(self) -> list[Change[V]]:

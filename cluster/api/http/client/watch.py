@@ -10,7 +10,6 @@ import asyncio
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
-from typing import Protocol
 
 import msgspec
 from msgspec import UNSET
@@ -27,6 +26,7 @@ from ..schema.consumers import change_of
 from ..schema.errors import Problem, error_of
 from ..schema.names import joined, quoted, split
 from .cancellation import CancellationWatchdog
+from .gateway import GatewayClient
 
 READ_TIMEOUT_S = 3 * events.HEARTBEAT_S  # a connection that is silent for this long counts as broken
 MIN_BACKOFF_S = 0.05
@@ -35,22 +35,12 @@ MAX_BACKOFF_S = 2.0
 _decode_changes = msgspec.json.Decoder(list[events.Change]).decode
 
 
-class _Gateway(Protocol):
-    @property
-    def closing(self) -> bool: ...
-
-    @property
-    def renews_token(self) -> bool: ...
-
-    def stream(self, path: str, body: bytes) -> AbstractAsyncContextManager[AsyncIterator[bytes]]: ...
-
-
 class RemoteWatch(BaseWatch):
     """An asynchronous iterator over the changes of some timelines, see `AsyncTable.watch`."""
 
     def __init__(
         self,
-        gateway: _Gateway,
+        gateway: GatewayClient,
         table: str,
         timelines: Mapping[bytes, str | bytes],
         starts: Mapping[bytes, WatchMark | None],

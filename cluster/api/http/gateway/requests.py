@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, field
 from functools import cache
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote_to_bytes
@@ -80,6 +80,7 @@ class Route:
         return self.path.startswith("/owners")
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Request:
     """The argument of a handler: a parsed request, authorized for the table and the owner in its path.
 
@@ -87,38 +88,20 @@ class Request:
     are set only if the path contains them.
     """
 
-    __slots__ = (
-        "body",
-        "call",
-        "group",
-        "if_version",
-        "key",
-        "owner",
-        "query",
-        "rights",
-        "route",
-        "store",
-        "table",
-        "table_name",
-        "timestamp",
-        "token_cache",
-    )
-    query: Any
-    body: Any
-    table_name: str
-    table: AsyncTable
-    group: str
-    owner: bytes
-    timestamp: int | str
-    if_version: int | None
-    key: IdempotencyKey | None
-
-    def __init__(self, call: Call, route: Route, store: AsyncStore, token_cache: TokenCache, rights: Rights) -> None:
-        self.call = call
-        self.route = route
-        self.store = store
-        self.token_cache = token_cache
-        self.rights = rights
+    call: Call
+    route: Route
+    store: AsyncStore
+    token_cache: TokenCache
+    rights: Rights
+    query: Any = field(init=False)
+    body: Any = field(init=False)
+    table_name: str = field(init=False)
+    table: AsyncTable = field(init=False)
+    group: str = field(init=False)
+    owner: bytes = field(init=False)
+    timestamp: int | str = field(init=False)
+    if_version: int | None = field(init=False)
+    key: IdempotencyKey | None = field(init=False)
 
     def require_owners(self, owners: Sequence[bytes]) -> Sequence[bytes]:
         """Raise Forbidden unless the token has access to all `owners` of a query or body. Return them unchanged."""

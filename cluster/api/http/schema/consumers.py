@@ -130,7 +130,7 @@ def _change_as_json(change: Change) -> events.Change:
 
 
 def batch_of(found: Portion) -> calls.OwnerChanges:
-    """Invert `portion_as_json`."""
+    """Invert `batch_as_json`."""
     changes = [change_of(found.owner, change) for change in found.changes]
     flags = found.missed_deletions, found.is_long, found.problem, found.done_us, found.sweep
     return calls.OwnerChanges(found.owner, found.position, found.version, changes, *flags)
