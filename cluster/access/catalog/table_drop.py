@@ -37,7 +37,7 @@ from .drop_record import DropRecord
 from .horizon_lowering import remove_horizon
 from .new_tables import similar_names
 from .table_listing import written_tables
-from .timeline_listing import ListedTimeline, is_well_formed, list_timelines
+from .timeline_listing import ListedTimeline, has_timelines, is_well_formed, list_timelines
 
 _BUCKETS_AT_ONCE = 64
 _TIMELINES_A_PAGE = 1_000
@@ -71,13 +71,8 @@ OnProgress = Callable[[int, int], None]
 def require_table(view: View, name: str) -> Script[None]:
     """Raise InvalidRequest unless a table is configured, or was ever written. Raises Unavailable."""
     configured = view.routing.topology.tables
-    if name in configured:
+    if name in configured or (yield from has_timelines(view, name.encode())):
         return
-    cursor = bucket_prefix(0)
-    while cursor:
-        found, cursor = yield from list_timelines(view, name.encode(), b"", cursor, 1, brief=True)
-        if found:
-            return
     similar = similar_names(name, {*configured, *(yield from written_tables(view))})
     hint = f"did you mean {' or '.join(map(repr, similar))}?" if similar else "`timetier tables` lists those that exist"
     raise InvalidRequest(f"there is no table {name!r}: {hint}", reason="no table")

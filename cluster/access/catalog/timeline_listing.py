@@ -118,6 +118,14 @@ def list_timelines(
     return TimelineListing(found, cursor)
 
 
+def has_timelines(view: View, table: bytes) -> Script[bool]:
+    """Return whether a table was ever written. Raises Unavailable."""
+    found, cursor = list[ListedTimeline](), bucket_prefix(0)
+    while cursor and not found:
+        found, cursor = yield from list_timelines(view, table, b"", cursor, 1, brief=True)
+    return bool(found)
+
+
 class IdlePage(NamedTuple):
     """`unsettled`: timelines whose last entry no replica knew to be chosen. `next`: a cursor, b"" at the end."""
 

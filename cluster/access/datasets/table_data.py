@@ -8,8 +8,8 @@ import pyarrow.dataset as ds
 
 from ...former_paths import pickled_by_former_path
 from ...infra.scripting.drive import drive
-from ...infra.scripting.effects import Script
-from ...model.keys import bucket_prefix, parts_table
+from ...model.keys import parts_table
+from ..catalog.timeline_listing import has_timelines
 from .access import RunOnLoop, TableAccess
 from .cold_scan import ColdScan
 from .dataset import DatasetColumns, open_dataset
@@ -46,21 +46,12 @@ async def live_data_of(
     return LiveData(table.name, fragments, shape)
 
 
-def _ever_had_large_values(table: TableAccess) -> Script[bool]:
-    cursor = bucket_prefix(0)
-    while cursor:
-        found, cursor = yield from table.list_timelines(parts_table(table.name.encode()), b"", cursor, 1, brief=True)
-        if found:
-            return True
-    return False
-
-
 async def dataset_of(
     table: TableAccess, *, text: bool, times: bool, run: RunOnLoop, settings: OverlaySettings | None = None
 ) -> ds.Dataset:
     """Create a dataset of the live rows of a table. Raises InvalidRequest, Unavailable."""
     data = await live_data_of(table, text=text, times=times, settings=settings)
     scan = TableScan(table, run, data.shape)
-    if bool(data.fragments) and await drive(_ever_had_large_values(table), table.transport):
+    if data.fragments and await drive(has_timelines(table.view, parts_table(table.name.encode())), table.transport):
         return TableDataset(ColdScan(scan, data.fragments))
     return open_dataset(data.table, data.fragments, data.shape, scan.source.read)
