@@ -163,14 +163,12 @@ def split_timeline(timeline: bytes) -> tuple[int, bytes, bytes]:
 
 def table_in(timeline: bytes) -> bytes:
     """Return the table in a timeline key. Raises InvalidRequest."""
-    _, table, _ = split_timeline(timeline)
-    return table
+    return split_timeline(timeline)[1]
 
 
 def owner_in(timeline: bytes) -> bytes:
     """Return the owner in a timeline key. Raises InvalidRequest."""
-    _, _, owner = split_timeline(timeline)
-    return owner
+    return split_timeline(timeline)[2]
 
 
 def has_right_bucket(timeline: bytes, buckets: int) -> bool:

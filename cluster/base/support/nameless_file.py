@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import BinaryIO
 
 from .durable_file import make_folder_durably
+from .system_calls import open_unnamed
 
-_O_TMPFILE = 0o20000000  # of Linux, together with O_DIRECTORY. Some builds of Python lack the constant.
 _DESCRIPTORS = "/proc/self/fd"
 
 
@@ -20,8 +20,7 @@ def open_nameless(folder: Path) -> BinaryIO | None:
         with suppress(OSError):
             if not folder.is_dir():
                 make_folder_durably(folder)
-            flags = getattr(os, "O_TMPFILE", _O_TMPFILE | os.O_DIRECTORY)
-            return os.fdopen(os.open(folder, flags | os.O_RDWR, 0o600), "r+b")
+            return os.fdopen(open_unnamed(str(folder)), "r+b")
     return None
 
 

@@ -10,9 +10,7 @@ class Sized(Protocol):
     """An object with a known memory size."""
 
     @property
-    def nbytes(self) -> int:
-        """Memory in bytes."""
-        ...
+    def nbytes(self) -> int: ...
 
 
 BlockT = TypeVar("BlockT", bound=Sized)

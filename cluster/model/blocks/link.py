@@ -12,7 +12,7 @@ Lowering a horizon adds `hold/TABLE` for a while, and `former/TABLE`.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -180,25 +180,32 @@ class Link(msgspec.Struct, array_like=True, frozen=True):
 
     def without_emptied(self) -> Link:
         """Return the link without the owners that are only listed for their rules."""
-        hashes = self.owner_hashes()
-        bits = np.unpackbits(np.frombuffer(self.emptied or b"", np.uint8), count=len(hashes), bitorder="little")
-        gone = hashes[bits > 0] if self.emptied else hashes[:0]
-        names, replace = set(gone.tolist()), msgspec.structs.replace
+        gone = set(self.owner_hashes()[self._emptied_bits() > 0].tolist())
+        clean_to = [one for one in self.clean_to if one[0] not in gone]
+        return msgspec.structs.replace(self.excluding(gone), emptied=self.emptied and b"", clean_to=clean_to)
+
+    def excluding(self, hashes: Set[int]) -> Link:
+        """Return the link without the rules and counts of some owners."""
+        gone, replace = np.array(sorted(hashes), np.uint64), msgspec.structs.replace
 
         def kept(part: Link | Carried) -> dict[str, bytes]:
             owners = np.frombuffer(part.owners, "<u8")
             stays = ~np.isin(owners, gone)
             return {"owners": owners[stays].tobytes(), "versions": np.frombuffer(part.versions, "<i8")[stays].tobytes()}
 
+        stays = ~np.isin(self.owner_hashes(), gone)
         return replace(
             self,
             **kept(self),
             carried=[rest for part in self.carried if (rest := replace(part, **kept(part))).owners],
-            later=[one for one in self.later if one[0] not in names],
-            emptied=self.emptied and b"",
-            counts=self.counts and np.frombuffer(self.counts, np.uint8)[~np.isin(hashes, gone)].tobytes(),
-            clean_to=[one for one in self.clean_to if one[0] not in names],
+            later=[one for one in self.later if one[0] not in hashes],
+            emptied=self.emptied and np.packbits(self._emptied_bits()[stays], bitorder="little").tobytes(),
+            counts=self.counts and np.frombuffer(self.counts, np.uint8)[stays].tobytes(),
         )
+
+    def _emptied_bits(self) -> npt.NDArray[np.uint8]:
+        size = len(self.owners) // 8
+        return np.unpackbits(np.frombuffer(self.emptied or bytes(size), np.uint8), count=size, bitorder="little")
 
     def with_file_sizes(self, block_bytes: Mapping[str, int]) -> Link:
         """Return the link with `file_block_bytes` in its blocks that lie in these files."""

@@ -14,7 +14,6 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, StrictFloat, StrictInt, ValidationError, field_validator, model_validator
 
-from ...base.support.durations import parse_duration
 from ...errors import ConfigError
 from ...version import CLUSTER_VERSION
 from ..placement.address import Address
@@ -47,7 +46,6 @@ __all__ = [
     "TableConfig",
     "ZonesConfig",
     "load_config",
-    "parse_duration",
     "table_policies",
 ]
 

@@ -99,13 +99,9 @@ class Rebalancing(msgspec.Struct, frozen=True):
         return known.turns[0] == self.turns[0]
 
 
+@lru_cache(maxsize=4)
 def moving_buckets(static_map: StaticMap, low: int, high: int) -> npt.NDArray[np.uint32]:
     """Return the buckets whose owners differ between two numbers of groups, in the order in which they move."""
-    return _moving(static_map, low, high)
-
-
-@lru_cache(maxsize=4)
-def _moving(static_map: StaticMap, low: int, high: int) -> npt.NDArray[np.uint32]:
     buckets = np.flatnonzero(static_map.owners(low) != static_map.owners(high)).astype(np.uint32)
     buckets.flags.writeable = False
     return buckets
@@ -118,7 +114,7 @@ def largest_batch(moving: int) -> int:
 
 def groups_of_moves(static_map: StaticMap, rebalancing: Rebalancing, span: slice) -> list[int]:
     """Return the storage groups that give or take some of the moving buckets."""
-    buckets = _moving(static_map, rebalancing.low, rebalancing.high)[span]
+    buckets = moving_buckets(static_map, rebalancing.low, rebalancing.high)[span]
     ends = [static_map.owners(groups)[buckets].tolist() for groups in (rebalancing.low, rebalancing.high)]
     return sorted(set().union(*ends))
 
@@ -131,7 +127,7 @@ def owners_during(static_map: StaticMap, rebalancing: Rebalancing) -> npt.NDArra
 @lru_cache(maxsize=4)  # several parts of a node ask about each state
 def _owners(static_map: StaticMap, low: int, high: int, moved: int) -> npt.NDArray[np.uint16]:
     owners = static_map.owners(low).copy()
-    arrived = _moving(static_map, low, high)[:moved]
+    arrived = moving_buckets(static_map, low, high)[:moved]
     owners[arrived] = static_map.owners(high)[arrived]
     owners.flags.writeable = False
     return owners
@@ -171,10 +167,11 @@ def share_of(
 ) -> GroupShare:
     """Return a storage group's share in a rebalancing. `known` is the last state that the calling replica saw."""
     owners = owners_during(static_map, rebalancing)
-    moving = _moving(static_map, rebalancing.low, rebalancing.high)
+    moving = moving_buckets(static_map, rebalancing.low, rebalancing.high)
     exchanged, others = _exchanged(static_map, rebalancing.low, rebalancing.high, group)
     after = static_map.owners(rebalancing.goal)
     batch = moving[rebalancing.span]
+    coming = batch[after[batch] == group]
     owned = BucketSet(owners == group)
     if rebalancing.sealed:
         owned -= BucketSet.of(batch, len(owners))
@@ -184,17 +181,13 @@ def share_of(
         moved, again = moved | buckets, again | (moved & buckets)
     return GroupShare(
         owned,
-        _pairs(batch[after[batch] == group], owners),
+        dict(zip(coming.tolist(), owners[coming].tolist(), strict=True)),
         exchanged - owned,
         moved,
         again,
         others,
         exchanged - owned if rebalancing.done else frozenset(),
     )
-
-
-def _pairs(buckets: npt.NDArray[np.uint32], owners: npt.NDArray[np.uint16]) -> dict[int, int]:
-    return dict(zip(buckets.tolist(), owners[buckets].tolist(), strict=True))
 
 
 def checked_rate(mb_per_s: float) -> float:

@@ -14,10 +14,11 @@ import math
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
+from itertools import accumulate
 
 import xxhash
 
+from ...base.node_names import in_tiers
 from ...errors import InvalidRequest, Unavailable
 from ...infra.scripting.bucket_ownership import despite_moves
 from ...infra.scripting.effects import Script, Sleep
@@ -32,7 +33,6 @@ from ...model.messages import (
     AskReads,
     BucketSizes,
     CachedAges,
-    Message,
     ReadAges,
     pack_i64,
     pack_u32,
@@ -55,8 +55,6 @@ _INDEX_BYTES = 90  # of a block, in the footer of its file
 _FREEING_POLL_S = 0.25
 _TIMEOUTS = Timeouts(20.0, quiet_s=1.0, attempts=2, pause_s=0.5)
 _FEW_PAGES = 500  # up to this number, all pages are examined
-
-M = TypeVar("M", bound=Message)
 
 _COLUMNS = ("storage_items", "storage_bytes", "cold_items", "cold_raw_bytes", "cold_bytes")
 
@@ -145,11 +143,8 @@ class Survey:
 
 def cumulative(figures: Sequence[int]) -> list[float]:
     """Return the share of the total up to each place; zeros if there is nothing."""
-    total, reached, shares = sum(figures), 0, []
-    for figure in figures:
-        reached += figure
-        shares.append(reached / total if total else 0.0)
-    return shares
+    total = sum(figures)
+    return [reached / total if total else 0.0 for reached in accumulate(figures)]
 
 
 def survey(
@@ -181,6 +176,7 @@ class _Surveyor:
     ) -> None:
         self.view = view
         self.topology = view.routing.topology
+        self.cache_nodes = in_tiers(self.topology.node_names(), "cache")
         self.target = error
         self.found = Survey(now_us, exact)
         self.progress = progress
@@ -318,7 +314,7 @@ class _Surveyor:
         asked = self.order[: tiers.buckets_asked] if tiers.buckets_asked < tiers.buckets else []
         table, packed = tiers.table.encode(), pack_i64(edges)
         sample = Query(AskCachedAges(table, pack_u32(asked), packed), CachedAges, _TIMEOUTS)
-        answers, reasons = yield from sample.ask_all(self._cache_nodes())
+        answers, reasons = yield from sample.ask_all(self.cache_nodes)
         too_few = [node for node, answer in answers.items() if answer.looked_at < min(answer.pages, _FEW_PAGES)]
         whole, failed = yield from Query(AskCachedAges(table, b"", packed), CachedAges, _TIMEOUTS).ask_all(too_few)
         self.found.silent |= reasons | failed
@@ -331,7 +327,7 @@ class _Surveyor:
     def _reads(self) -> Script[None]:
         """Count the reads of the tables: through cache nodes, and directly from storage nodes."""
         groups = range(self.topology.storage_groups)
-        nodes = self._cache_nodes() + [node for group in groups for node in self.view.routing.storage_nodes(group)]
+        nodes = self.cache_nodes + [node for group in groups for node in self.view.routing.storage_nodes(group)]
         answers, reasons = yield from Query(AskReads(), ReadAges, _TIMEOUTS).ask_all(nodes)
         self.found.silent |= reasons
         tables = {tiers.table.encode(): tiers for tiers in self.found.tables}
@@ -343,10 +339,6 @@ class _Surveyor:
                     part = slice(number * BINS, (number + 1) * BINS)
                     add_to(tables[name].reads_hour, hour[part])
                     add_to(tables[name].reads_day, day[part])
-
-    def _cache_nodes(self) -> list[str]:
-        topology = self.topology
-        return [topology.cache_node(g, n) for g in range(topology.storage_groups) for n in range(topology.cache_nodes)]
 
 
 def _add_parts(tiers: TableTiers, parts: TableTiers) -> None:

@@ -204,31 +204,27 @@ Reports = dict[int, DigestReport]
 """The reports on one timeline, by replica."""
 
 
+@dataclass
 class _Comparison:
     """The comparison of some buckets, in whichever groups have them. `live`: the replicas that respond."""
 
-    def __init__(
-        self,
-        routing: Routing,
-        settings: VerifySettings,
-        table: bytes | None,
-        with_repair: bool,
-        progress: Callable[[VerifyProgress], None],
-        buckets: Sequence[int],
-    ) -> None:
-        self.routing = routing
-        self.settings = settings
-        self.table = table
-        self.with_repair = with_repair
-        self.progress = progress
+    routing: Routing
+    settings: VerifySettings
+    table: bytes | None
+    with_repair: bool
+    progress: Callable[[VerifyProgress], None]
+    buckets: Sequence[int]
+
+    def __post_init__(self) -> None:
+        topology = self.routing.topology
         self.rate_fraction: Callable[[], float] = lambda: 1.0
-        self.report = VerifyReport(buckets=len(buckets))
+        self.report = VerifyReport(buckets=len(self.buckets))
         self.group = 0
         self.live: list[int] = []
         self.at = b""  # position of the comparison: a timeline key, or a prefix of one
-        self.left = BucketSet.of(buckets, routing.topology.buckets).mask  # buckets that are still to be compared
+        self.left = BucketSet.of(self.buckets, topology.buckets).mask  # buckets that are still to be compared
         self.served = self.left  # buckets that all live replicas have served since the comparison of the group began
-        self.rebalancing = routing.topology.rebalancing  # the latest state that any replica has reported
+        self.rebalancing = topology.rebalancing  # the latest state that any replica has reported
         self.first: dict[int, Rebalancing | None] = {}  # states of the replicas when the comparison of the group began
         self.comparison = Comparison()  # of the current page
         self.given_up: set[int] = set()  # groups with too few live replicas

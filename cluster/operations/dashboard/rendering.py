@@ -27,10 +27,6 @@ PAGES = (
 """Relative address and name of each page."""
 
 
-def _number(value: float) -> str:
-    return f"{value:,.0f}"
-
-
 def _instant(time_us: float) -> str:
     return formatting.instant(int(time_us)).removesuffix(" UTC")
 
@@ -46,7 +42,7 @@ class Renderer:
             lstrip_blocks=True,
         )
         self._templates.globals.update(
-            number=_number,
+            number="{:,.0f}".format,
             count=formatting.count,
             money=formatting.money,
             instant=_instant,

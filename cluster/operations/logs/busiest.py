@@ -95,7 +95,8 @@ class Busiest:
     def add(self, at_s: float, taken: Iterable[Counts]) -> None:
         """Add what `Sampler.take` has returned on each node. `at_s`: monotonic."""
         if self._ended_s is not None:  # the first counts are of an unknown time
-            self._periods.append((self._ended_s, dict(_largest(_sum(taken).items(), _KEPT))))
+            largest = nlargest(_KEPT, _sum(taken).items(), key=lambda pair: pair[1][0] + pair[1][1])
+            self._periods.append((self._ended_s, dict(largest)))
         self._ended_s = at_s
         while self._periods and self._periods[0][0] < at_s - SPAN_S:
             self._periods.popleft()
@@ -151,10 +152,6 @@ def _sum(parts: Iterable[Counts]) -> Counts:
         for key, counts in part.items():
             total[key] = [a + b for a, b in zip(total[key], counts, strict=True)] if key in total else counts
     return total
-
-
-def _largest(counts: Iterable[tuple[bytes, list[int]]], most: int) -> list[tuple[bytes, list[int]]]:
-    return nlargest(most, counts, key=lambda pair: pair[1][0] + pair[1][1])
 
 
 def _is_of_application(key: bytes) -> bool:

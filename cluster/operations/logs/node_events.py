@@ -11,7 +11,7 @@ import re
 from collections import deque
 from collections.abc import Callable, Collection
 
-from ...base.node_names import group_of
+from ...base.node_names import group_of, node_name
 from ...base.status.nodes import NodeStatus
 from ...base.support.formatting import duration
 from ...base.support.task_runner import TaskRunner
@@ -80,10 +80,8 @@ def peers_of(node: str, topology: Topology) -> list[str]:
     tier, group = group_of(node)
     if tier == "cache":
         return []
-    if tier == "cold":
-        names = [topology.cold_node(group, replica) for replica in range(topology.cold_replicas)]
-    else:
-        names = [topology.storage_node(group, replica) for replica in range(topology.storage_replicas)]
+    replicas = topology.cold_replicas if tier == "cold" else topology.storage_replicas
+    names = (node_name(tier, group, replica) for replica in range(replicas))
     return [name for name in names if name != node]
 
 

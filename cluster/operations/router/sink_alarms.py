@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import takewhile
+
 from ...base.status.job_states import ENDED, FAILED, SUCCEEDED
 from ...base.status.sink_runs import SinkRun
 from ...base.support import formatting
@@ -18,11 +20,7 @@ def alarm_of(runs: list[SinkRun], schedule: Schedule | None, since: float, now: 
     if ended and ended[-1]["state"] == FAILED:
         last = ended[-1]
         errors = last.get("errors") or ["see its log"]
-        failed = 0
-        for run in reversed(ended):
-            if run["state"] != FAILED:
-                break
-            failed += 1
+        failed = len(list(takewhile(lambda run: run["state"] == FAILED, reversed(ended))))
         times = "" if failed == 1 else f" (the last {failed} have)"
         reason = str(errors[0]).strip().splitlines()
         return f"run {last['run']} failed{times}: {reason[-1] if reason else 'see its log'}"

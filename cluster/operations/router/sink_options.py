@@ -41,18 +41,10 @@ class SinkOptions:
         """Return the command line of the run with this name, including the program."""
         # -P: a checkout in the current folder must not hide the Router's release.
         arguments = [sys.executable, "-P", "-m", "timetier.jobs.sink", "--namespace", namespace, "--run", run]
-        if self.before is not None:
-            arguments += ["--before", str(self.before)]
-        if self.by_event_time:
-            arguments.append("--by-event-time")
-        if self.table is not None:
-            arguments += ["--table", self.table]
-        if self.take_over:
-            arguments.append("--take-over")
-        if self.check_files:
-            arguments.append("--check-files")
-        if self.purge:
-            arguments.append("--purge")
-        if self.keep_changes:
-            arguments.append("--keep-changes")
+        for name, value in asdict(self).items():
+            option = f"--{name.replace('_', '-')}"
+            if name in ("before", "table"):
+                arguments += [] if value is None else [option, str(value)]
+            elif value:
+                arguments.append(option)
         return arguments

@@ -82,9 +82,7 @@ _SKIPPED_CHARS = 300
 
 PURGE_GRACE_S = 5.0  # in place of `orphan_grace`: a read whose file is gone starts over with the present links
 STALL_TIMEOUT_S = 1_800.0  # a purge fails if the storage nodes report no progress for this long
-_MAX_GRACE_PERIODS = (
-    4  # for files of a run that did not end, for rewritten ones, for those found on disks, and one to spare
-)
+_MAX_GRACE_PERIODS = 4  # for files of a run that did not end, rewritten ones, those found on disks, and one to spare
 _LONGEST_POLL_S = 1.0
 _RECENT_STATES = 256
 _NO_ROOM_S = 10.0  # without progress, after which a purge fails if a node lacks space

@@ -19,6 +19,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from operator import attrgetter
 from typing import NamedTuple
 
 import msgspec
@@ -138,7 +139,7 @@ class FileWriter:
         blocks: list[tuple[Block, bytes | None]] = []
         striping = self._stripings.setdefault(task.table, Striping(settings.stripes))
         sizes = settings.block_rows, settings.block_bytes
-        for part in in_order(rows, sorted([*unread, *copied], key=_place_in_window)):
+        for part in in_order(rows, sorted([*unread, *copied], key=attrgetter("first_owner", "last_owner", "low"))):
             if isinstance(part, Rows):
                 blocks += encode_blocks(part, bucket, *sizes, striping)
             else:
@@ -231,8 +232,7 @@ class FileWriter:
     def _batch_of(self, task: TableSink, cold_group: int) -> _OpenBatch:
         if cold_group not in self._open:
             self._run.require_own([cold_group])
-            new_builder = partial(self._new_builder, task, cold_group)
-            batch = FileBatch(self._run.settings, new_builder)
+            batch = FileBatch(self._run.settings, partial(self._new_builder, task, cold_group))
             self._open[cold_group] = _OpenBatch(batch)
         return self._open[cold_group]
 
@@ -380,10 +380,6 @@ class FileWriter:
         report.buckets += has_written and not pending.is_continuation
         report.rows += pending.rows
         report.rewritten_bytes += pending.rewritten_bytes
-
-
-def _place_in_window(block: Block) -> tuple[bytes, bytes, bytes]:
-    return block.first_owner, block.last_owner, block.low
 
 
 def _other_owners(link: Link, read: Sequence[OldBlock]) -> dict[int, int]:

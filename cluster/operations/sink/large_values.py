@@ -55,7 +55,8 @@ def collect_parts(run: SinkRun, erase_within_s: float, *, purge: bool) -> Script
     run.report.deleted_parts = collector.deleted_parts
     if tables:
         run.collected_before(min(began_us, collector.complete_before_us))
-    return [_for_parts(task) for task in run.tables if task.table in tables]
+    tasks = [task for task in run.tables if task.table in tables]
+    return [TableSink(parts_table(task.table), task.policy.for_parts(), task.cut_offs) for task in tasks]
 
 
 def _tables(run: SinkRun, *, of_majority: bool) -> Script[list[bytes]]:
@@ -64,7 +65,3 @@ def _tables(run: SinkRun, *, of_majority: bool) -> Script[list[bytes]]:
     is_moving = topology.rebalancing is not None and not topology.rebalancing.done
     groups = set(range(topology.storage_groups)) - run.absent.keys() if is_moving else run.storage_groups
     return tables_in_use(run.view, run.settings, of_majority=of_majority, groups=groups)
-
-
-def _for_parts(task: TableSink) -> TableSink:
-    return TableSink(parts_table(task.table), task.policy.for_parts(), task.cut_offs)

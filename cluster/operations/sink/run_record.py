@@ -165,34 +165,14 @@ class RunRecord(msgspec.Struct, frozen=True):
         if self.state != CLEAN:
             unclean.append(UncleanRun(self.prefix, self.run, self.epoch, now_us))
             lost = [file if file.dead_us else msgspec.structs.replace(file, doubtful=True) for file in lost]
-        successor = RunRecord(
-            epoch=self.epoch + 1,
-            run=run,
-            prefix=prefix,
-            state=RUNNING,
-            started_us=now_us,
-            full=self.full,
-            overflowed=self.overflowed,
-            unclean=unclean,
-            lost=lost,
-            small=self.small,
-            horizons=self.horizons,
-            erasure=self.erasure,
-            chunk_search=self.chunk_search,
-            leaks=self.leaks,
-            turns=self.turns,
-            merges=self.merges,
-            without_chunks=self.without_chunks,
-            sections=self.sections,
-        )
-        return successor.bounded()
+        own: dict[str, Any] = {"format": FORMAT, "epoch": self.epoch + 1, "run": run, "prefix": prefix}
+        own |= {"state": RUNNING, "started_us": now_us, "ended_us": 0, "taken_by": msgspec.UNSET}
+        return msgspec.structs.replace(self, unclean=unclean, lost=lost, **own).bounded()
 
     def section_of(self, group: int) -> RunRecord:
         """Return the part of an undivided record that concerns a cold group."""
-        lost, small = (
-            [one for one in self.lost if one.group == group],
-            [one for one in self.small if one.group == group],
-        )
+        lost = [one for one in self.lost if one.group == group]
+        small = [one for one in self.small if one.group == group]
         whole = {"prefix": "", "chunk_search": 0, "without_chunks": msgspec.UNSET}
         return msgspec.structs.replace(self, state=CLEAN, lost=lost, small=small, **whole)
 

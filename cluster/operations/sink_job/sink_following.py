@@ -27,20 +27,16 @@ async def follow_run(
     while True:
         try:
             state: RunState = await router.call("sink_state", started["id"])
-            report = _report_of(await router.call("runs"), started["id"])
+            runs: list[SinkRun] = await router.call("runs")
             answered_at = loop.time()
         except Unavailable:
             if loop.time() - answered_at > _ROUTER_WAIT_S:
                 raise
             await asyncio.sleep(poll_s)
             continue
+        report = next((run for run in reversed(runs) if run["run"] == started["id"]), None)
         if report:
             advance(int(report.get("done", 0)), report.get("total"))
         if state["state"] in ENDED:
             return cast(SinkResult, {**started, **(report or {}), "state": state["state"], "reason": state["reason"]})
         await asyncio.sleep(poll_s)
-
-
-def _report_of(runs: list[SinkRun], started_id: str) -> SinkRun | None:
-    """Return the last report that the run has sent to the Router, or None."""
-    return next((run for run in reversed(runs) if run["run"] == started_id), None)

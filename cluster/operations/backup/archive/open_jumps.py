@@ -29,11 +29,8 @@ def with_jump(state: TimelineState) -> TimelineState:
         return moved(hidden + 1) - 1
 
     deletions = DeletionSummary.decode(state.deletions)
-    deletions.through, deletions.cleared, deletions.unknown = (
-        version,
-        moved(deletions.cleared),
-        moved(deletions.unknown),
-    )
+    deletions.through = version
+    deletions.cleared, deletions.unknown = moved(deletions.cleared), moved(deletions.unknown)
     deletions.batches = None
     deletions.spans = [replace(span, version=moved(span.version)) for span in deletions.spans]
     receipts = [(moved(entry), row, popped) for entry, row, popped in decode_saved(state.receipts or b"")]

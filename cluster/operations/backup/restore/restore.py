@@ -10,7 +10,7 @@
 4. Each replica reports its durable content by bucket, read back from its engine: counts and digest must match the
    backup. What it has lost from its buffer is sent again, and read back again.
 5. The tables get their policies (`policies.py`), and the replicas the time that the backup's cluster had reached
-   (`data_time.py`). New versions get a base above all earlier ones (`timelines/version_bases.py`).
+   (`_pass_on_time`). New versions get a base above all earlier ones (`timelines/version_bases.py`).
 6. In the phase `ERASING` the cluster gets the erasures that the backup lacks (`erased_since.py`), and learns what it is
    (`families.py`). So it never serves without either.
 7. The Router opens the cluster. Release the consumer groups (`group_restore.py`).
@@ -37,7 +37,9 @@ from ....access.chunks.notes import unannounced_request, write_notes
 from ....access.consumers.erasure_copies import distrust_copies
 from ....access.large.repair import repair_large_values
 from ....access.requests.reads_and_writes import write
+from ....base.support.formatting import instant
 from ....errors import Corrupt, InvalidRequest, TimeTierError, Unavailable
+from ....infra.scripting.clocks import MAX_DOWNTIME_US, MAX_STEP_US
 from ....infra.scripting.drive import drive
 from ....infra.scripting.effects import Script
 from ....infra.scripting.subtasks import Connection, ProgressSum, Runner, Subtask, TaskContext, divided
@@ -63,7 +65,6 @@ from ...sink.chunks.search import BLOCKS, ROWS
 from ...sink.ownership import NotOwner, claim_prefix, tokens_while_closed
 from ...sink.run_record import Fenced, compare_all_next
 from ...sink.settings import SinkSettings
-from ..archive.data_time import time_to_expect, warning_of
 from ..archive.destinations import known_folders, write_role
 from ..archive.erasure_files import DRILL, Origin, write_role_files
 from ..archive.erasure_folders import RecordFolders
@@ -309,13 +310,23 @@ class _RestoreRun:
                 ) from None
 
     async def _pass_on_time(self) -> None:
-        """Keep the restored items from expiring by a time that nobody has confirmed."""
-        topology = self.view.routing.topology
+        """Keep the restored items from expiring by a time that nobody has confirmed (`storage/group_clock.py`).
+
+        An empty cluster has nothing but its clocks to go by. So the time since the backup counts as a stop of the
+        cluster: if it is long, or the clocks had jumped before, the replicas go back to the time of the backup.
+        """
+        topology, expected_us = self.view.routing.topology, self.manifest.expected_us
+        time_us, most_us = (
+            (expected_us, MAX_STEP_US) if isinstance(expected_us, int) else (self.manifest.ended_us, MAX_DOWNTIME_US)
+        )
         readings = await self.nodes.ask_all(AskClock(), ClockReading)
-        if time_us := time_to_expect(self.manifest, readings.values()):
+        if time_us and max(reading.deletion_time_us for reading in readings.values()) - time_us > most_us:
             await self.nodes.ask_all(AskClock(data_time_us=time_us), ClockReading)
             if topology.deletes_by_time:
-                self.report.warnings.append(warning_of(time_us))
+                self.report.warnings.append(
+                    f"items expire as of {instant(time_us)}, the time of the backup: if the clocks are right, run "
+                    "`timetier clocks --confirm`"
+                )
 
     async def _request_file_check(self) -> None:
         """Ask the sink again to compare all files: a run may have done so while the cluster was still empty.

@@ -6,6 +6,7 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import TypeVar
 
+from ....base.node_names import in_tiers
 from ....base.support.backoff import Backoff
 from ....errors import InvalidRequest, ProtocolError, TimeTierError, Unavailable
 from ....infra.scripting.view import View
@@ -99,13 +100,9 @@ class Replicas:
         self._settings = settings
         self._was_under_way = False
 
-    def names(self) -> list[str]:
-        routing = self._view.routing
-        return [node for group in range(routing.topology.storage_groups) for node in routing.storage_nodes(group)]
-
     async def ask_all(self, message: Message, want: type[M]) -> dict[str, M]:
         """Return each replica's response. Raises the error of the first one that rejects the request."""
-        names = self.names()
+        names = in_tiers(self._view.routing.topology.node_names(), "storage")
         answers = await asyncio.gather(*(self.ask(node, message, want) for node in names))
         return dict(zip(names, answers, strict=True))
 

@@ -21,7 +21,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import groupby
-from typing import TypeVar
 
 import numpy as np
 from msgspec import UNSET
@@ -31,7 +30,7 @@ from ....access.large.manifests import Stage, decode_manifest
 from ....base.support.formatting import count, first_of, instant
 from ....errors import Corrupt, Unavailable
 from ....model.blocks.block import decode_block
-from ....model.blocks.link import Carried, Link, encode_link
+from ....model.blocks.link import Link, encode_link
 from ....model.keys import (
     bucket_of,
     is_parts_table,
@@ -64,8 +63,6 @@ from ..archive.table_items import TableItems
 from ..archive.target import Target
 from .survivors import LoneReplica
 from .unlinked_files import UnlinkedFiles
-
-C = TypeVar("C", Link, Carried)
 
 _NAMED = 10  # files or values in a message; the manifest has all
 _ROW_BYTES = 100  # memory for a row, in addition to its bytes
@@ -256,7 +253,7 @@ class Salvage:
     def _repaired_row(self, link: Link, row: bytes) -> bytes:
         repaired = self._without_gone(link)
         if repaired is not None and (nameless := self._nameless.get(link.bucket)):
-            repaired = _without_owners(repaired, nameless)
+            repaired = repaired.excluding(nameless)
         if repaired is link:
             return row
         if repaired is None or not repaired.owners:
@@ -308,25 +305,6 @@ def _needed_versions(links: list[Link]) -> dict[int, int]:
             if version > needed.get(owner, 0):
                 needed[owner] = version
     return needed
-
-
-def _without_owners(link: Link, hashes: Set[int]) -> Link:
-    leaving = np.array(sorted(hashes), np.uint64)
-
-    def without(part: C) -> C:
-        owners, versions = np.frombuffer(part.owners, "<u8"), np.frombuffer(part.versions, "<i8")
-        stays = ~np.isin(owners, leaving)
-        return replace(part, owners=owners[stays].tobytes(), versions=versions[stays].tobytes())
-
-    stays = ~np.isin(link.owner_hashes(), leaving)
-    counts = link.counts and np.frombuffer(link.counts, np.uint8)[stays].tobytes()
-    emptied = link.emptied
-    if emptied:
-        bits = np.unpackbits(np.frombuffer(emptied, np.uint8), count=len(link.owner_hashes()), bitorder="little")
-        emptied = np.packbits(bits[stays], bitorder="little").tobytes()
-    carried = [kept for part in link.carried if (kept := without(part)).owners]
-    later = [one for one in link.later if one[0] not in hashes]
-    return replace(without(link), carried=carried, later=later, emptied=emptied, counts=counts)
 
 
 def _is_whole(items: TableItems, timeline: bytes, head: Head) -> bool:

@@ -179,9 +179,8 @@ class _BackupRun:
     async def has_more_survivors(self) -> bool:
         """Return whether more groups are without a majority than when this run began."""
         with contextlib.suppress(Unavailable):
-            return len((await drive(survey(self.view, self.settings.calls), self.transport)).lone) > len(
-                self.survey.lone
-            )
+            found = await drive(survey(self.view, self.settings.calls), self.transport)
+            return len(found.lone) > len(self.survey.lone)
         return False
 
     async def _take(self) -> None:

@@ -171,7 +171,9 @@ class _Pruning:
         files = self.folders[name]
         if MANIFEST in files:
             Lease(self.target, name, BACKUP, self.cluster_id).mark_ended()  # shows whose the rest is, after a kill
-            self._remove(f"{name}/{MANIFEST}", files[MANIFEST].size)
+            self.lease.check()
+            self.target.remove(f"{name}/{MANIFEST}")
+            self.report.bytes_removed += files[MANIFEST].size
         self._remove_all(name, {file: files[file] for file in filter(PART_NAME.fullmatch, files)})
         # If a lease has not ended, a backup or a restore of this name is waiting to begin.
         over = [seen for seen in leases_in(self.target.entries(name)[1]) if seen.until_s < time.time()]
@@ -210,8 +212,3 @@ class _Pruning:
     def _remove_all(self, folder: str, files: dict[str, ListedFile]) -> None:
         self.target.remove_all(folder, sorted(files), self.lease.check)
         self.report.bytes_removed += sum(listed.size for listed in files.values())
-
-    def _remove(self, file: str, size: int) -> None:
-        self.lease.check()
-        self.target.remove(file)
-        self.report.bytes_removed += size

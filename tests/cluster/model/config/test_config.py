@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import yaml
 from pydantic import BaseModel, ValidationError
+from timetier.cluster.base.support.durations import parse_duration
 from timetier.cluster.errors import ConfigError
 from timetier.cluster.model.config.model import (
     LOCAL_CONFIG,
@@ -25,7 +26,6 @@ from timetier.cluster.model.config.model import (
     TableConfig,
     ZonesConfig,
     load_config,
-    parse_duration,
     table_policies,
 )
 from timetier.cluster.model.config.placement import NodePlace, place_nodes
