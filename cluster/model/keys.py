@@ -133,7 +133,6 @@ def main_timeline(parts: bytes) -> bytes:
 
 
 def bucket_of(timeline: bytes) -> int:
-    """Return the bucket of a timeline key."""
     return int(_BUCKET.unpack_from(timeline)[0])
 
 

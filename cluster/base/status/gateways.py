@@ -25,5 +25,4 @@ class GatewayStatus(ActorStatus, total=False):
 
 
 def is_gateway_status(actor: ActorStatus) -> TypeGuard[GatewayStatus]:
-    """Return whether this is the status of a gateway."""
     return tier_of(actor["node"]) == "gateway"

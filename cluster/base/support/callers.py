@@ -38,7 +38,6 @@ class Callers:
 
     @classmethod
     def of(cls, loop: asyncio.AbstractEventLoop) -> Callers:
-        """Return the callers of a loop."""
         return cls._by_loop.setdefault(loop, cls())
 
     def run(

@@ -101,7 +101,6 @@ class TaskRunner:
         self.note_progress(name)
 
     def status(self) -> list[TaskStatus]:
-        """Return the state of each task."""
         now = self._clock()
         return [task.status(now) for task in (*self._repeated.values(), *self._failed.values())]
 

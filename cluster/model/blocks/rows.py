@@ -37,7 +37,6 @@ class Rows:
         return len(self.keys)
 
     def append(self, owner: bytes, key: bytes, value: bytes, version: int, written: int) -> None:
-        """Add one row."""
         self.owners.append(owner)
         self.keys.append(key)
         self.values.append(value)
@@ -45,7 +44,6 @@ class Rows:
         self.written.append(written)
 
     def extend(self, other: Rows) -> None:
-        """Add all rows of `other`."""
         self.owners += other.owners
         self.keys += other.keys
         self.values += other.values

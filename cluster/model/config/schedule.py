@@ -56,7 +56,6 @@ class Schedule:
         self._tzinfo = time_zone(zone)
 
     def __str__(self) -> str:
-        """Describe the schedule."""
         return f"cron {self.cron} ({self.zone})" if self.cron is not None else f"every {_duration(self.every_s or 0)}"
 
     def next_after(self, now: float, last_start: float | None) -> float:

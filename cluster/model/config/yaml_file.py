@@ -200,7 +200,6 @@ def _models_in(annotation: Any) -> Iterator[type[BaseModel]]:
 
 
 def _section_at(model: type[BaseModel], place: FieldPath) -> type[BaseModel] | None:
-    """Return the model of the section at `place`."""
     section: type[BaseModel] | None = model
     parts = iter(place)
     for part in parts:

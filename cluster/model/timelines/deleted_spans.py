@@ -182,5 +182,4 @@ def encode_spans(deleted_spans: DeletedSpans) -> bytes:
 
 
 def decode_spans(encoded: bytes) -> DeletedSpans:
-    """Decode the result of `encode_spans`."""
     return _decoder.decode(encoded) if encoded else ()

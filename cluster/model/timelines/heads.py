@@ -54,7 +54,6 @@ class Head(NamedTuple):
 
     @property
     def parts(self) -> int:
-        """The number of parts."""
         return -(-self.length // PART_BYTES)
 
     def part_keys(self) -> list[bytes]:
@@ -67,7 +66,6 @@ class Head(NamedTuple):
 
 
 def is_head(value: bytes) -> bool:
-    """Return whether a stored value is a head."""
     return len(value) == HEAD_BYTES and value.startswith(MARKER)
 
 
@@ -99,7 +97,6 @@ def fingerprint(value: bytes) -> bytes:
 
 
 def is_chunk_id(id: bytes) -> bool:
-    """Return whether an id is that of a chunk."""
     found = CHUNK_FIELDS.fullmatch(id, CHUNK_FIELDS_AT)
     if found is None or (length := int(found[1], 16)) > CHUNK_FIELDS_AT:
         return False
@@ -107,7 +104,6 @@ def is_chunk_id(id: bytes) -> bool:
 
 
 def is_chunk_key(key: bytes) -> bool:
-    """Return whether an item key is that of a chunk."""
     return len(key) >= MIN_CHUNK_KEY_BYTES and is_chunk_id(split_item_key(key)[1])
 
 

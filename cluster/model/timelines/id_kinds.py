@@ -32,7 +32,6 @@ class IdKind(bytes):
     """A kind of id: the bytes that its ids begin with, so `request_id.startswith(kind)` tells it."""
 
     def random_id(self, random: Random) -> bytes:
-        """Return a new id of this kind."""
         return self + random.randbytes(ID_BYTES - len(self))
 
     def among(self, ids: Iterable[bytes]) -> list[bytes]:

@@ -29,7 +29,6 @@ class BackupLog:
             self._backups = []
 
     def to_json(self) -> str:
-        """Return the backups as text."""
         return json.dumps(self._backups)
 
     def take(self, report: Mapping[str, object], now_s: float) -> bool:

@@ -125,5 +125,4 @@ def milliseconds(seconds: float) -> str:
 
 
 def percent(share: float) -> str:
-    """Format a share."""
     return f"{share:.0%}"

@@ -106,7 +106,6 @@ def _newest(spans: Sequence[_OwnerRows]) -> _OwnerRows:
 
 
 def _without_erased(span: _OwnerRows, deleted_spans: DeletedSpans) -> _OwnerRows:
-    """Return the rows that are in no deleted span."""
     if not erases_any(deleted_spans, span.keys):
         return span
     return span.only(

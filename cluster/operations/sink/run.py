@@ -176,7 +176,6 @@ class SinkRun:
         self.collected_us = time_us if self.collected_us is None else min(self.collected_us, time_us)
 
     def cold_nodes(self, group: int) -> list[str]:
-        """Return the names of the nodes of a cold group."""
         return self.view.routing.topology.cold_nodes(group)
 
     def url_of(self, group: int) -> str:

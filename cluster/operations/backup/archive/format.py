@@ -300,7 +300,6 @@ def check_backup_name(name: str) -> str:
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
-    """Encode the manifest's file."""
     body = msgspec.json.format(msgspec.json.encode(manifest), indent=1)
     return msgspec.json.encode(_Checksummed(int(google_crc32c.value(body)), msgspec.Raw(body)))
 

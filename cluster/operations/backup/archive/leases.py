@@ -52,7 +52,6 @@ def cluster_tag(cluster_id: str) -> str:
 
 
 def is_lease(file: str) -> bool:
-    """Return whether a file belongs to a lease."""
     return _FILE.fullmatch(file) is not None
 
 

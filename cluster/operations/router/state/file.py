@@ -91,7 +91,6 @@ class _File(msgspec.Struct):
 
 
 def state_path(data_dir: Path) -> Path:
-    """Return the path of the state file in a data folder."""
     return data_dir / "router" / "state.json"
 
 

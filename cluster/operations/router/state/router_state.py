@@ -135,7 +135,6 @@ class RouterState:
         return self.store.data.epoch
 
     def topology(self) -> Topology:
-        """Return the current topology."""
         return self.store.topology()
 
     def lift_epoch(self, above: int) -> None:

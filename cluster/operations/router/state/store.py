@@ -54,7 +54,6 @@ class StateStore:
         self._base = decode(self._on_disk)  # the merge base: the state when it was opened, drafted or last copied
 
     def topology(self) -> Topology:
-        """Return the topology that follows from the state."""
         state = self.data
         shape = self.config.topology(
             cluster_id=state.cluster_id,
