@@ -18,6 +18,7 @@ import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Protocol
 
 from ...base.support.own_folder import FolderLost
 from ...errors import Corrupt, Unavailable
@@ -27,7 +28,6 @@ from ..replica.replica import Replica
 from ..replica.state.engine import EngineDamaged, EngineFailed, RowsUnreadable
 from .context import NodeContext
 from .copying import ReplicaStep
-from .damage.bad_blocks import BadBlocks
 from .data_folder import DataFolder
 from .life_states import LifeState
 from .rejoin import former_databases
@@ -42,6 +42,22 @@ logger = logging.getLogger(__name__)
 
 REOPEN_S = 1.0
 DAMAGED_FOR_S = 5.0  # until damaged data counts as lost; after that, pause between two retries
+
+
+class Cuts(Protocol):
+    """What the life cycle needs of `damage/bad_blocks.py`, which has the details."""
+
+    def table_to_cut(self, error: Exception | None) -> str:
+        """Return the table that an error shows to be damaged; "" if there is none, or it can't be cut out."""
+
+    async def cut_out(self, table: str) -> bool:
+        """Cut a table out of the closed database. Return False if the damage is beyond that."""
+
+    def prepare(self, engine: DurableEngine) -> None:
+        """Finish what a cut has left to do in an engine that was just opened."""
+
+    async def stop(self) -> None:
+        """Interrupt a cut, and wait until it has closed the database."""
 
 
 @dataclass(slots=True)
@@ -76,7 +92,7 @@ class LifeCycle:
         make_replica: Callable[[DurableEngine], Replica],
         began: Callable[[], None],
         rejoiner: Rejoiner,
-        cuts: BadBlocks,
+        cuts: Cuts,
     ) -> None:
         """`make_replica`: creates the replica over an open engine. `began`: called when a further boot has begun."""
         self.state = LifeState.NEW
