@@ -84,10 +84,6 @@ class ExcerptFetches:
         self._running: dict[ScriptRun[Found], _Fetch] = {}
         self._is_starting = self._is_stopped = False
 
-    @property
-    def is_allowed(self) -> bool:
-        return not self._is_stopped
-
     def next_query(self, feed: FeedRead) -> ExcerptQuery | None:
         """Keep what a feed has gained since its revalidation began. Return the query that extends its pages, if any."""
         reader, pages = self._reader, feed.lookup.pages
@@ -100,7 +96,7 @@ class ExcerptFetches:
                 reader.store(feed.timelines[index], pages[index], feed.began)
         while feed.longer:
             reader.cache_longer(*feed.longer.pop(), feed.began)
-        return feed.next_excerpts() if self.is_allowed else None
+        return None if self._is_stopped else feed.next_excerpts()
 
     def fetch(self, feed: FeedRead, query: ExcerptQuery, reply: Reply, then: Callable[[Reply], None]) -> None:
         """Give a feed the excerpts that are found. Then call `then`, with the reply to use from there on."""

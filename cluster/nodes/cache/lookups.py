@@ -8,7 +8,9 @@ columns.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import accumulate
 from typing import Any
 
 import msgspec
@@ -160,8 +162,9 @@ class PageLookup(Lookup):
                     outcomes[index] = UNAVAILABLE
             slices.append(items)
             versions.append(version)
-        for index in _beyond([len(part.packed) for part in slices]):
-            outcomes[index], versions[index], slices[index] = UNAVAILABLE, -1, _NOTHING
+        if sum(sizes := [len(part.packed) for part in slices]) > MAX_ANSWER_BYTES:
+            for index in range(bisect_right(list(accumulate(sizes)), MAX_ANSWER_BYTES), len(sizes)):
+                outcomes[index], versions[index], slices[index] = UNAVAILABLE, -1, _NOTHING
         return Pages(
             bytes(outcomes),
             pack_i64(versions),
@@ -238,15 +241,3 @@ def damages_of(reads: Mapping[int, Read]) -> list[Damage]:
         elif len(delays) < MAX_DAMAGES and (why := error.message if type(error) is Unavailable else read.waits_for):
             delays.append(Damage(index, "", 0, why))
     return damages + delays[: MAX_DAMAGES - len(damages)] + silences
-
-
-def _beyond(sizes: list[int]) -> Iterable[int]:
-    """Return the indices of the parts that no longer fit into `MAX_ANSWER_BYTES`."""
-    if sum(sizes) <= MAX_ANSWER_BYTES:
-        return ()
-    total = 0
-    for index, size in enumerate(sizes):
-        total += size
-        if total > MAX_ANSWER_BYTES:
-            return range(index, len(sizes))
-    return ()

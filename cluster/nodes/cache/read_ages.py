@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping, Sequence
+from itertools import pairwise
 from random import Random
 
 from ...model.keys import is_internal, is_parts_table, timestamp_floor
@@ -206,8 +207,7 @@ class ReadAgeCounter:
 def ages_between(keys: Sequence[bytes], first: int, end: int, edges: Sequence[int]) -> list[int]:
     """Count ascending item keys in keys[first:end] by bin, in the order of edges."""
     ends = [bisect_left(keys, timestamp_floor(edge), first, end) for edge in edges]
-    bounds = [first, *ends, end]
-    return [after - before for before, after in zip(bounds, bounds[1:], strict=False)]  # noqa: RUF007
+    return [after - before for before, after in pairwise([first, *ends, end])]
 
 
 def _ages_in_page(page: CachedPage, before: bytes, limit: int, edges: Sequence[int]) -> list[int]:
@@ -219,4 +219,4 @@ def _ages_in_page(page: CachedPage, before: bytes, limit: int, edges: Sequence[i
 def _ages_of(timestamps: Sequence[int], edges: Sequence[int]) -> list[int]:
     """Count ascending timestamps by bin."""
     bounds = [0, *(bisect_left(timestamps, edge) for edge in edges), len(timestamps)]
-    return [after - before for before, after in zip(bounds, bounds[1:], strict=False)]  # noqa: RUF007
+    return [after - before for before, after in pairwise(bounds)]

@@ -273,11 +273,11 @@ class CacheService:
 
     def _read(self, request: ClientRead, deadline: float, reply: Reply) -> None:
         """Answer a request. A feed first gets excerpts for its timelines without a page."""
-        self._admit(request.lookup)
+        self.counters.totals["requests"] += 1
+        self._require_room(len(request.lookup.pages))
         if (
             type(request) is FeedRead
             and request.lookup.rest
-            and self._excerpts.is_allowed
             and (absent := self._served(request.timelines, request.lookup.rest, request.outcomes))
         ):
             then = partial(self._read_found, request, deadline)
@@ -296,7 +296,9 @@ class CacheService:
 
         def revalidated() -> None:
             if may_defer and _has_only_stragglers(lookup):
-                self._defer_rest(request)
+                for index in lookup.rest:
+                    request.outcomes[index] = DEFERRED
+                self.counters.totals["deferred_reads"] += len(lookup.rest)
                 go_on()
                 return
             late = self._reads_of(request, lookup.rest[missing:]) if len(lookup.rest) > missing else ()
@@ -306,11 +308,6 @@ class CacheService:
                 scheduler.read_all(late, deadline, reply, go_on, wanted)
 
         self._revalidate(request, reply, revalidated, len(lookup.pages) - len(early))
-
-    def _defer_rest(self, request: ClientRead) -> None:
-        for index in request.lookup.rest:
-            request.outcomes[index] = DEFERRED
-        self.counters.totals["deferred_reads"] += len(request.lookup.rest)
 
     def _go_on(self, request: ClientRead, deadline: float, reply: Reply, wanted: Callable[[], bool]) -> None:
         """Begin the next round of reads, or reply if none is needed."""
@@ -346,13 +343,8 @@ class CacheService:
                 outcomes[index] = MISPLACED
         return served
 
-    def _admit(self, lookup: Lookup) -> None:
-        """Count a message. Raises Unavailable if the node can't take its reads."""
-        count = len(lookup.pages)
-        self.counters.totals["requests"] += 1
-        self._require_room(count)
-
     def _require_room(self, count: int) -> None:
+        """Raise Unavailable if the node can't take so many reads."""
         if not self._serving:
             raise Unavailable(f"{self.name} is stopping")
         unanswered = self._revalidating + self._excerpts.waiting + self._scheduler.open

@@ -17,6 +17,7 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
@@ -53,33 +54,29 @@ AcceptPrefetched = Callable[[BlockRead, BlockBytes], bool]
 """Takes a block that was prefetched; returns False if the caller that asks for it has to get it from here."""
 
 
+@dataclass(slots=True, eq=False)
 class _Read:
     """A read in progress or queued. `timeout_s`: counted from when it is sent. `is_prefetch`: it has had no caller."""
 
-    __slots__ = ("callers", "is_prefetch", "message", "place", "timeout_s")
-
-    def __init__(self, place: _ReadKey, message: BlockRead, timeout_s: float, *, is_prefetch: bool = False) -> None:
-        self.place = place
-        self.message = message
-        self.timeout_s = timeout_s
-        self.is_prefetch = is_prefetch
-        self.callers: list[_Caller] = []
+    place: _ReadKey
+    message: BlockRead
+    timeout_s: float
+    is_prefetch: bool = False
+    callers: list[_Caller] = field(default_factory=list)
 
 
 def _key_of(node: str, message: BlockRead) -> _ReadKey:
     return _ReadKey(node, message.file, message.offset, message.length, message.owner)
 
 
+@dataclass(slots=True, eq=False)
 class _Caller:
     """A caller of a read. `timeout_s`: counted from when it is sent. `timer`: for a time-out before the read ends."""
 
-    __slots__ = ("read", "then", "timeout_s", "timer")
-
-    def __init__(self, read: _Read, timeout_s: float, then: Then) -> None:
-        self.read = read
-        self.timeout_s = timeout_s
-        self.then = then
-        self.timer: asyncio.TimerHandle | None = None
+    read: _Read
+    timeout_s: float
+    then: Then
+    timer: asyncio.TimerHandle | None = None
 
     def stop_timer(self) -> None:
         if self.timer is not None:

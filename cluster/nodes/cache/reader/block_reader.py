@@ -62,7 +62,7 @@ _rows_decoder = msgspec.msgpack.Decoder(list[RowColumns | None])
 
 @dataclass(slots=True)
 class _Attempt:
-    """The search for one good copy. `dead`, `away`, `missing`, `damaged`: counts of copies tried without success.
+    """The search for one good copy. `dead`, `away`, `missing`: counts of copies tried without success.
 
     `ahead`: a read-ahead: the block is not needed yet, so only one copy is tried, and a failure is ignored.
     `away`: the disk is out of service or being refilled; its node may not have the file either. Or the
@@ -76,7 +76,6 @@ class _Attempt:
     dead: int = 0
     away: int = 0
     missing: int = 0
-    damaged: int = 0
     block: DecodedBlock | None = None
     ahead: bool = False
     trouble: str = ""
@@ -349,15 +348,12 @@ class BlockReader:
                 attempt.block = block
                 owner = attempt.owner if reply.part else b""
                 self._blocks.put(ref.file, ref.offset, block, owner, has_parts=ref.has_parts)
-            else:
-                attempt.damaged += 1
         elif isinstance(reply, Failure) and reply.kind == Corrupt.__name__:
             self._suspicion.trust(node)
             if reply.fields.get("reason") == _MISSING:
                 attempt.missing += 1
             else:
                 self._counters.add("crc_failures")
-                attempt.damaged += 1
         elif isinstance(reply, Failure) and reply.fields.get("reason") == DISK_REASON:
             self._suspicion.trust(node)  # its other disks work
             attempt.away += 1
@@ -388,18 +384,22 @@ class BlockReader:
     @staticmethod
     def _restart_or_raise(attempt: _Attempt) -> None:
         """After all replicas were tried: raise an error if none of them can help, else try all of them again."""
+        ref = attempt.ref
         if not attempt.dead:
             if attempt.missing and attempt.away:
                 # Most likely a later generation has replaced it. If not, it is on the disk that is out of service.
                 raise StartOver(f"{attempt.ref.file} is on no readable disk of the cold tier, but a link refers to it")
             if attempt.missing:
                 # A later generation has replaced it.
-                ref = attempt.ref
                 reason = f"the block of {ref.file} at offset {ref.offset} is on no cold node, but a link refers to it"
                 raise StartOver(reason, file=ref.file, offset=ref.offset)
             if not attempt.away:
-                raise damaged(attempt.ref)
-        attempt.tried = attempt.dead = attempt.away = attempt.missing = attempt.damaged = 0
+                raise Corrupt(
+                    f"the block of {ref.file} at offset {ref.offset} ({ref.length} bytes) is damaged on every replica",
+                    file=ref.file,
+                    offset=ref.offset,
+                )
+        attempt.tried = attempt.dead = attempt.away = attempt.missing = 0
 
 
 def _is_rectangular(rows: RowColumns) -> bool:
@@ -427,12 +427,3 @@ def read_together(needed: Sequence[LinkRef], ahead: Sequence[LinkRef]) -> list[L
             break
         found.append(ref)
     return found
-
-
-def damaged(ref: LinkRef) -> Corrupt:
-    """Return the error for a block without a good copy."""
-    return Corrupt(
-        f"the block of {ref.file} at offset {ref.offset} ({ref.length} bytes) is damaged on every replica",
-        file=ref.file,
-        offset=ref.offset,
-    )

@@ -111,7 +111,6 @@ class StrongReader:
         """`clock`: monotonic seconds."""
         self.settings = settings or ReaderSettings()
         self.cache = cache
-        self.blocks = blocks
         self.disk: PageStore | None = None
         self.horizons = KnownHorizons()
         self.counters = counters or Counters()
@@ -150,9 +149,7 @@ class StrongReader:
     def is_resident(self, read: Read) -> bool:
         """Return whether the cached page covers the read, so that one version check answers it."""
         page = self.cache.peek(read.timeline)
-        if page is None:
-            return False
-        return read.is_covered_by(page)
+        return page is not None and read.is_covered_by(page)
 
     def revalidate(
         self, pages: Sequence[CachedPage], group: int, later: dict[CachedPage, CachedPage] | None = None
@@ -596,9 +593,7 @@ class StrongReader:
         A horizon hash that all have reported stands for the same horizons at any replica (see `Same`), so it counts for
         those that were not asked, too. They can then confirm the page as soon as another one fails.
         """
-        if (
-            slot.horizons_differ
-        ):  # during a reset the lower one is the newer, and its horizon hash must not confirm the page
+        if slot.horizons_differ:  # during a reset the lower one is the newer, and its hash must not confirm the page
             return (0,) * MAX_REPLICAS
         if len(reported := set(slot.horizon_hashes.values())) == 1:
             return (*reported,) * MAX_REPLICAS

@@ -23,6 +23,7 @@ from functools import partial
 from typing import TypeVar
 
 from ....base.status.storage import StorageScrubStatus
+from ....base.support.durable_file import write_durably
 from ....errors import Unavailable
 from ....infra.folders.folder_identity import IDENTITY_FILE
 from ...replica.paxos.member import VOTING
@@ -31,7 +32,7 @@ from ..compactions import PIECE_WITHIN_S
 from ..context import NodeContext
 from ..disk_space import DiskSpace
 from ..life_cycle import LifeCycle
-from ..rocksdb.engine import VERSION_FILE, RocksEngine, rewrite_version
+from ..rocksdb.engine import VERSION_FILE, RocksEngine, version_record
 from ..rocksdb.engine_space import PADDING
 from ..rocksdb.file_checks import MANIFEST, TableCheck, damaged_records
 from ..rocksdb.garbage import KeyRange
@@ -220,7 +221,7 @@ class Scrubber:
 
     def _rewrite_version(self, engine: RocksEngine) -> None:
         with self._node.identity.entered() as anchor:
-            rewrite_version(anchor / engine.folder.name)
+            write_durably(anchor / engine.folder.name / VERSION_FILE, version_record())
 
     # ------------------------------------------------------------ helpers
 

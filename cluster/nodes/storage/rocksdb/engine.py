@@ -56,7 +56,7 @@ from .checkpoint import read_all_blocks
 from .engine_folder import EngineFolder, naming_real_paths, with_real_paths
 from .engine_space import NO_ROW, EngineSpace
 from .flush_watermark import WATERMARK_FILE, FlushWatermark, read_watermark
-from .frozen import FrozenEngine
+from .frozen import FrozenEngine, uncached_up_to
 from .options import (
     PINNED_TABLES_PER_CACHE_MB,
     UNPINNED,
@@ -185,7 +185,7 @@ class RocksEngine:
         self.space = EngineSpace(folder, self._db, self._refusal, shape)
         self.loader = BlockLoader(folder, self._db, partial(secondary_options, cache, self.open_files))
         self.sequence = 1
-        self.before_commit: Callable[[], None] = _nothing
+        self.before_commit: Callable[[], None] = lambda: None
         self._most_pinned: int | None = PINNED_TABLES_PER_CACHE_MB * cache_mb  # None once it pins no more
         self.adapt_to_size()
         self.spare = SpareFacts(folder, self._facts())
@@ -247,10 +247,6 @@ class RocksEngine:
         # garbage (`wal_recovery.py`). After a further flush, the loss of that record leaves a gap in the log.
         self._db.delete(NO_ROW)
         self._db.flush(wait=True)
-
-    def _discard_file(self) -> None:
-        if self._file is not None:
-            self._file.discard()
 
     def delete(self, key: bytes) -> None:
         self._batch.delete(key)
@@ -366,7 +362,7 @@ class RocksEngine:
 
     def seeker_once(self, high: bytes) -> Seek:
         self.commit()
-        bounds = _uncached_up_to(high)
+        bounds = uncached_up_to(high)
         rows = self._db.iter(bounds)
         return lambda low: rows_upwards(rows, low, high, bounds)
 
@@ -387,12 +383,12 @@ class RocksEngine:
 
     def scan_once(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
         self.commit()
-        bounds = _uncached_up_to(high)
+        bounds = uncached_up_to(high)
         return rows_upwards(self._db.iter(bounds), low, high, bounds)
 
     def slice_once(self, low: bytes, high: bytes, settings: ReplicaSettings) -> list[tuple[bytes, bytes]]:
         self.commit()
-        bounds = _uncached_up_to(high)  # must outlive the scan: see `rows_upwards`
+        bounds = uncached_up_to(high)  # must outlive the scan: see `rows_upwards`
         scan: Any = self._db.items(from_key=low, read_opt=bounds)
         rows, is_full = take_slice(scan, settings)
         if not is_full:  # `items` ends in the same way where it can't read
@@ -405,10 +401,13 @@ class RocksEngine:
         self._frozen = [*(other for other in self._frozen if other.is_open), frozen]
         return frozen
 
-    def _close_frozen(self) -> None:
-        """An iterator would keep the lock of the closed database."""
+    def _end_users(self) -> None:
+        """End what has the database or its folder open. An iterator would keep the lock of the closed database."""
         for frozen in self._frozen:
             frozen.close()
+        if self._file is not None:
+            self._file.discard()
+        self.loader.stop()
 
     def read_all(self) -> Generator[float, None, None]:
         """See `read_all_blocks`."""
@@ -482,9 +481,7 @@ class RocksEngine:
         lock; the contents of the log are recovered when the database is opened again.
         """
         self._batch = WriteBatch(raw_mode=True)
-        self._close_frozen()
-        self._discard_file()
-        self.loader.stop()
+        self._end_users()
         self.space.stop()
         database: Any = self._db
         del self._db
@@ -501,9 +498,7 @@ class RocksEngine:
         """Flush and close; this releases the folder's lock."""
         self.commit()
         self.sync()
-        self._close_frozen()
-        self._discard_file()
-        self.loader.stop()
+        self._end_users()
         was_interrupted = self.space.stop()
         try:
             self._db.close()
@@ -563,11 +558,6 @@ def record_version(folder: Path, version: str = "") -> None:
 def version_record(version: str = "") -> bytes:
     """Return the content of `VERSION_FILE` for a version; "" stands for the one that this process runs."""
     return f"{version or _RUNNING_VERSION}\n".encode()
-
-
-def rewrite_version(folder: Path) -> None:
-    """Replace the damaged `VERSION_FILE` of a database that this process has open. Raises OSError."""
-    write_durably(folder / VERSION_FILE, version_record())
 
 
 def _version_numbers(version: str) -> tuple[int, ...]:
@@ -640,17 +630,6 @@ def _rdict(folder: Path, options: Options) -> Rdict:
     """
     families = {FAMILY: options}
     return Rdict(str(folder), options, column_families=families, access_type=AccessType.read_write())
-
-
-def _nothing() -> None:
-    """Do nothing: the default for `before_commit`."""
-
-
-def _uncached_up_to(high: bytes) -> ReadOptions:
-    bounds = ReadOptions()
-    bounds.set_iterate_upper_bound(high)
-    bounds.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks the argument
-    return bounds
 
 
 def rows_upwards(rows: Any, low: bytes, high: bytes, bounds: ReadOptions) -> Iterator[tuple[bytes, bytes]]:

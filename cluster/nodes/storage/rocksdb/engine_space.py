@@ -134,7 +134,7 @@ class EngineSpace:
 
     def tables_by_name(self) -> dict[str, SstFile]:
         """Return the table files."""
-        return {str(file["name"]).lstrip("/"): _table_of(file) for file in self._db.live_files()}
+        return tables_of(self._db)
 
     def _tables(self) -> list[SstFile]:
         tables = [_table_of(file) for file in self._db.live_files()]
@@ -306,6 +306,11 @@ class EngineSpace:
             self.save()
             del self._db  # or it would keep the lock of a database that fails to close
         return is_working
+
+
+def tables_of(database: Rdict) -> dict[str, SstFile]:
+    """Return the table files of a database, by name."""
+    return {str(file["name"]).lstrip("/"): _table_of(file) for file in database.live_files()}
 
 
 def _table_of(file: dict[str, Any]) -> SstFile:

@@ -22,7 +22,7 @@ from contextlib import ExitStack, contextmanager
 from itertools import chain
 from pathlib import Path
 
-from rocksdict import AccessType, Rdict, ReadOptions
+from rocksdict import AccessType, Rdict
 
 from ....base.support.durable_file import SystemNameOperations, write_durably
 from ....base.support.key_ranges import KeyRange, covers, union
@@ -33,7 +33,9 @@ from ...replica.state.readable_rows import readable_rows
 from ...replica.upkeep.gaps import note_gaps
 from .checkpoint import manifest_of
 from .engine import DAMAGED_FOLDER, FAMILY, RocksEngine, indicates_damage, rows_upwards
+from .engine_space import tables_of
 from .file_checks import TableCheck
+from .frozen import uncached_up_to
 from .garbage import SstFile
 from .options import block_cache, database_options
 from .tree_shape import TreeShape
@@ -73,7 +75,8 @@ def cut_out(folder: Path, table: str, open_damaged: Callable[[], RocksEngine], c
     doomed: dict[str, SstFile] = {}
     (folder / DAMAGED_FOLDER).mkdir(mode=0o700, exist_ok=True)
     while True:
-        listed = _tables(folder)
+        with _read_only(folder, checks_tables=False) as database:
+            listed = tables_of(database)
         if table == SOME_TABLE:
             table = _first_that_fails_to_open(folder, listed, [name for name in listed if name not in doomed])
         if table in doomed or table not in listed:
@@ -107,16 +110,6 @@ def _set_aside(folder: Path, tables: Iterable[str]) -> None:
     names.sync_folder(folder)
 
 
-def _tables(folder: Path) -> dict[str, SstFile]:
-    with _read_only(folder, checks_tables=False) as database:
-        return {
-            str(file["name"]).lstrip("/"): SstFile(
-                file["level"], file["start_key"], file["end_key"] + b"\0", file["size"]
-            )
-            for file in database.live_files()
-        }
-
-
 def _first_that_fails_to_open(folder: Path, listed: Mapping[str, SstFile], suspects: list[str]) -> str:
     """Search by halves, in views with only some tables. Return `SOME_TABLE` if all open."""
 
@@ -144,9 +137,7 @@ def _keep_readable_rows(
             raise Corrupt("the facts of the replica are damaged, and so is their spare copy")
         gaps: list[KeyRange] = []
         for low, high in union((file.low, file.high) for file in doomed.values()):
-            bounds = ReadOptions()
-            bounds.set_iterate_upper_bound(high)
-            bounds.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks the argument
+            bounds = uncached_up_to(high)
             wanted = readable_rows(engine, low, high, lambda *gap: gaps.append(gap))
             _write_differences(engine, wanted, rows_upwards(view.iter(bounds), low, high, bounds), high, gaps, check)
         if gaps:

@@ -33,15 +33,21 @@ Row = tuple[bytes, bytes]
 Unreadable = Callable[[Exception, bytes, bytes], EngineFailed]
 
 
+def uncached_up_to(high: bytes) -> ReadOptions:
+    """Return the options of a scan that leaves the cache alone. They must outlive its iterator."""
+    bounds = ReadOptions()
+    bounds.set_iterate_upper_bound(high)
+    bounds.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks the argument
+    return bounds
+
+
 class _Cursor:
     """The iterator of the rows below `end`. `user`: the scan that has moved it last."""
 
     __slots__ = ("_bounds", "_gap_high", "_gap_low", "_unreadable", "end", "rows", "user")
 
     def __init__(self, database: Rdict, end: bytes, unreadable: Unreadable) -> None:
-        self._bounds = ReadOptions()  # must outlive the iterator
-        self._bounds.set_iterate_upper_bound(end)
-        self._bounds.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks the argument
+        self._bounds = uncached_up_to(end)
         self._unreadable = unreadable
         self._gap_low = self._gap_high = end
         self.end = end
