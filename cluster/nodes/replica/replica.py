@@ -345,8 +345,7 @@ class Replica(Member):
     def require_owned(self, timelines: list[bytes]) -> None:
         """Check that all timelines belong to this group. Raises Unavailable otherwise."""
         for key in timelines:
-            if int.from_bytes(key[:4], "big") not in self.owned_set:
-                bucket = int.from_bytes(key[:4], "big")
+            if (bucket := int.from_bytes(key[:4], "big")) not in self.owned_set:
                 raise Unavailable(f"bucket {bucket} belongs to another group: the caller's topology is stale")
 
     # ---- peers

@@ -10,7 +10,7 @@ from __future__ import annotations
 from ....model.keys import is_system
 from ....model.messages import State
 from ..state.core import Core
-from ..state.engine import NAME
+from ..state.engine import NAME, Row
 from ..state.rows import VERSION_BYTES, decode_record, keys_with_rows, log_key, row_key, rows_prefix, version_of
 from ..state.timeline import IncomingState, Timeline
 from .acceptor import next_installment
@@ -19,8 +19,6 @@ from .acceptor import next_installment
 MAX_WAIT = 30
 MAX_SILENCE = 60
 CHECK_EVERY = 0.1
-
-_Row = tuple[bytes, bytes]
 
 
 def is_wanted(timeline: Timeline, version: int) -> bool:
@@ -31,7 +29,7 @@ def is_wanted(timeline: Timeline, version: int) -> bool:
     return version > timeline.chosen or (timeline.repairing and version >= max(timeline.floor, 1))
 
 
-def add_rows(key: bytes, incoming: IncomingState, rows: list[_Row]) -> None:
+def add_rows(key: bytes, incoming: IncomingState, rows: list[Row]) -> None:
     """Add the next rows of a timeline's state, in memory."""
     if is_system(key):
         incoming.link_versions.update(version_of(name) for name, _ in rows)
@@ -42,7 +40,7 @@ def add_rows(key: bytes, incoming: IncomingState, rows: list[_Row]) -> None:
         incoming.first_row = rows[0][NAME]
 
 
-def _without_replaced(rows: list[_Row]) -> list[_Row]:
+def _without_replaced(rows: list[Row]) -> list[Row]:
     """Return the newest row of each item."""
     return list({row[NAME][:-VERSION_BYTES]: row for row in sorted(rows)}.values())
 

@@ -24,14 +24,14 @@ import numpy as np
 from ....base.support.key_ranges import KeyRange
 from ....model.keys import MAX_OWNER_BYTES, MAX_TIMESTAMP, bucket_of, bucket_prefix, timestamp_floor
 from ..state.core import Core
-from ..state.engine import NAME, VALUE, Engine, RowsUnreadable, Seek
+from ..state.engine import NAME, VALUE, Engine, Row, RowsUnreadable, Seek
 from ..state.needs import Need, Part
 from ..state.row_kinds import ITEM, META
 from ..state.rows import VERSION_BYTES, TimelineMeta, chosen_in, log_keys, prefix_end
 from ..state.sink_bounds import table_prefix_of
 from ..state.timeline import Timeline
 from .slices import Slices
-from .visible_rows import NewestRows, Row
+from .visible_rows import NewestRows
 
 ABOVE_ALL = timestamp_floor(MAX_TIMESTAMP + 1)  # item keys, and entries
 SEEK_ROWS = 2  # cost of a seek with an open iterator, in rows scanned

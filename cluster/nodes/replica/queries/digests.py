@@ -31,7 +31,7 @@ from ....model.messages import DELETE, AskDigests, Digests, pack_i64, unpack_i64
 from ....model.timelines.digest_parts import COUNT_BYTES, DIGEST_BYTES, IDS_BYTES, NO_WIPED, ROWS_BYTES
 from ..state.copy_record import donor_of
 from ..state.core import Core
-from ..state.engine import NAME
+from ..state.engine import NAME, Row
 from ..state.held_tails import QUERY
 from ..state.link_index import NO_LINKS, LinkIndex
 from ..state.needs import Need, Part
@@ -50,7 +50,7 @@ from ..state.rows import (
 from ..state.timeline import Timeline
 from .bulk_reads import BulkAnswer, ShortTimelines, State, last_batch, states_of
 from .slices import PinnedTimeline, Slices, in_one_slice, read_pinned
-from .visible_rows import NewestRows, Row
+from .visible_rows import NewestRows
 
 TIMELINES_PER_ANSWER = 400  # about 10 ms of work
 TIMELINES_PER_SLICE = 50

@@ -29,6 +29,7 @@ from ..state.jumps import place_in_log
 from ..state.past_deletions import summary_to
 from ..state.row_kinds import ITEM, LOG, end_of
 from ..state.rows import ROW_HEAD_BYTES, VERSION_BYTES, decode_record, log_key, prefix_end, rows_prefix, version_of
+from ..state.slice_budget import take_slice
 from .slices import Slices
 from .waiting_changes import summary_before, waiting_changes
 from .watchers import BYTES_PER_STEP, ENTRIES_PER_STEP, ENTRY_BYTES, LogStep, expired_since, horizon_of
@@ -159,24 +160,14 @@ def later_rows(core: Core, message: AskLaterRows) -> Slices[tuple[LaterRows, int
     answer = LaterRows(core.timelines.read_only(message.timeline).chosen, [], message.cursor)
     prefix, continues = rows_prefix(message.timeline), False
     for _ in range(SLICES_PER_ANSWER):
-        names, is_last = _slice(core, prefix, answer.next)
+        rows, is_full = take_slice(core.engine.scan_once(prefix + answer.next, prefix_end(prefix)), core.settings)
+        names = [name[len(prefix) :] for name, _ in rows]
         later = [name for name in names if version_of(name) > message.version]
         if later:
             first, last = (split_item_key(name[:-VERSION_BYTES])[0] for name in (later[0], later[-1]))
             answer.spans.append((answer.spans.pop()[0] if continues else first, last))
-        continues, answer.next = bool(later), b"" if is_last else names[-1] + b"\x00"
-        if is_last:
+        continues, answer.next = bool(later), names[-1] + b"\x00" if is_full else b""
+        if not is_full:
             break
         yield
     return answer, 0
-
-
-def _slice(core: Core, prefix: bytes, cursor: bytes) -> tuple[list[bytes], bool]:
-    """Return the names of the next rows, without their prefix, and whether they are the last."""
-    names, size = [], 0
-    for name, row in core.engine.scan_once(prefix + cursor, prefix_end(prefix)):
-        names.append(name[len(prefix) :])
-        size += len(row)
-        if len(names) >= core.settings.slice_rows or size >= core.settings.slice_bytes:
-            return names, False
-    return names, True

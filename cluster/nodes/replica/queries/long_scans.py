@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 
 from ....model.keys import TIMESTAMP_BYTES
-from ..state.engine import Engine
+from ..state.engine import Engine, Row
 from ..state.settings import ReplicaSettings
 
 LONG_SCAN_ROWS = 2_000  # a shorter scan would waste too much of its last slice
@@ -17,8 +17,6 @@ LONG_SCAN_ROWS = 2_000  # a shorter scan would waste too much of its last slice
 _SAMPLE_ROWS = 64
 _WANTED_ROWS = 1_024  # of a slice
 _SLICES = ReplicaSettings(slice_rows=2 * _WANTED_ROWS)
-
-Row = tuple[bytes, bytes]
 
 
 def long_scan_down(engine: Engine, prefix: bytes, low: bytes, high: bytes) -> Iterator[Row]:

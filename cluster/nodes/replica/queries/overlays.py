@@ -24,14 +24,7 @@ from itertools import pairwise
 
 from ....errors import InvalidRequest, Unavailable
 from ....model.blocks.link import EvictionRule, Link, evict_up_to
-from ....model.keys import (
-    bucket_prefix,
-    split_item_key,
-    split_timeline,
-    system_timeline,
-    timeline_hash,
-    timestamp_floor,
-)
+from ....model.keys import bucket_prefix, split_item_key, system_timeline, timestamp_floor
 from ....model.messages import (
     ERASE,
     NO_BALLOT,
@@ -46,6 +39,7 @@ from ....model.messages import (
 )
 from ....model.timelines.deleted_spans import DeletedSpans
 from ..state.core import Core
+from ..state.link_directory import owner_hash_of
 from ..state.link_index import LinkIndex, TableLinks
 from ..state.row_kinds import ITEM
 from ..state.rows import (
@@ -305,7 +299,7 @@ class _Windows:
         """
         if not wiped and not deleted_spans:
             return 0, ()
-        owner_hash = _hash_of(key)
+        owner_hash = owner_hash_of(key)
         links = list(_naming(key, self._links)) if deleted_spans else []
         held = tuple(
             span for span in deleted_spans if any(link.holds_deleted(owner_hash, 0, (span,)) for link in links)
@@ -321,14 +315,14 @@ class _Windows:
             self._last_key, self._rules = key, {}
         known = self._rules
         if at not in known:
-            link, owner_hash = self._links[at], _hash_of(key)
+            link, owner_hash = self._links[at], owner_hash_of(key)
             known[at] = link.rules_of(owner_hash) if link.version_of(owner_hash) >= 0 else None
         return known[at]
 
 
 def _naming(key: bytes, links: Iterable[Link]) -> Iterator[Link]:
     """Yield the links that list a timeline."""
-    owner_hash = _hash_of(key)
+    owner_hash = owner_hash_of(key)
     return (link for link in links if link.version_of(owner_hash) >= 0)
 
 
@@ -405,8 +399,3 @@ class _Grouped:
         if self._rows:
             yield self._item, self._rows[::-1]
             self._rows = []
-
-
-def _hash_of(key: bytes) -> int:
-    _, table, owner = split_timeline(key)
-    return timeline_hash(table, owner)

@@ -59,6 +59,7 @@ from ..state.link_index import NO_LINKS, LinkIndex, OwnerLinks
 from ..state.loops import ANSWER_ROW_BYTES
 from ..state.row_kinds import META, end_of
 from ..state.rows import (
+    TIMESTAMP_BYTES,
     VERSION_BYTES,
     chosen_in,
     decode_record,
@@ -238,7 +239,6 @@ def _other_rows(
     return floor
 
 
-TIMESTAMP_BYTES = 8  # minimum length of an item key, and of a bound between two
 MAX_ANSWER_BYTES = 16 << 20  # for one timeline; twice as much for a whole message
 ROWS_AT_ONCE = 128
 _FIRST_ROWS = 16

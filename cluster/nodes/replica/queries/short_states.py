@@ -18,13 +18,13 @@ from ....model.keys import is_system
 from ....model.messages import FINGERPRINT_BYTES, NO_BALLOT, Dump, TimelineState
 from ....model.messages.deletion_summary import DeletionSummary
 from ..state.core import Core
+from ..state.engine import Row
 from ..state.past_deletions import summary_to
 from ..state.row_kinds import ITEM, LOG, RECEIPT
 from ..state.rows import decode_records, prefix_end, row_head_of
 from ..state.timeline import Timeline
 from .bulk_reads import ShortTimelines, State, VisibleColumns, announce, as_timeline, states_of
 from .slices import Slices
-from .visible_rows import Row
 
 _HEAD_BYTES = 100  # of a state without rows and log
 

@@ -144,13 +144,11 @@ class SinkScans:
                 passed += 1
                 if passed % _QUIET_PER_SLICE == 0:
                     if passed >= QUIET_PER_ANSWER and at < len(owned):
-                        self.core.counters.add("quiet_buckets", passed)
-                        return self._stop_before(owned[at])
+                        break
                     yield
                 continue
             if work.is_enough:
-                self.core.counters.add("quiet_buckets", passed)
-                return self._stop_before(bucket)
+                break
             answer, rest = yield from self._scan_bucket(bucket, message, cursor, work)
             cursor = b""
             at += 1
@@ -159,7 +157,7 @@ class SinkScans:
                 following = bucket if rest else owned[at] if at < len(owned) else -1
                 return answer.message(following, rest, with_links=message.with_links), answer.after
         self.core.counters.add("quiet_buckets", passed)
-        return self._stop_before(-1)
+        return self._stop_before(owned[at] if at < len(owned) else -1)
 
     def tables(self, message: AskTables, owned: Sequence[int]) -> Tables:
         """Return the tables that have rows or blocks in the next buckets; costs one seek per table of a bucket.

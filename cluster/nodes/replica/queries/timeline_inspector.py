@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator
+from functools import partial
 from typing import NamedTuple
 
 from ....errors import InvalidRequest
@@ -43,7 +44,7 @@ from ....model.timelines.deleted_spans import is_deleted
 from ....model.timelines.heads import length_of
 from ..state.core import Core
 from ..state.link_index import LinkIndex, TableLinks
-from ..state.rows import VERSION_BYTES, decode_row, prefix_end, rows_prefix, version_of
+from ..state.rows import TIMESTAMP_BYTES, VERSION_BYTES, decode_row, prefix_end, rows_prefix, version_of
 from ..state.timeline import Timeline
 from .slices import PinnedTimeline, Slices, read_pinned
 
@@ -51,7 +52,6 @@ MAX_LINKS = 256  # per answer
 MAX_ROWS_NAMED = 1_000
 PARTS_PER_ANSWER = 128  # rows of a parts table
 ROWS_PER_ANSWER = 20_000  # rows scanned; an item is never split
-_TIMESTAMP_BYTES = 8
 
 
 class _Version(NamedTuple):
@@ -79,31 +79,21 @@ class TimelineInspector:
                 "pass the timeline of an owner, a positive window, and a known kind of rows"
             )
         for bound in (message.low, message.high):
-            if 0 < len(bound) < _TIMESTAMP_BYTES:
+            if 0 < len(bound) < TIMESTAMP_BYTES:
                 raise InvalidRequest(f"malformed AskTimeline: bound {bound!r} is not an item key")
-        found = yield from read_pinned(_Inspection(self, message).read)
-        return found
+        return (yield from read_pinned(partial(self._read, message)))
 
-
-class _Inspection:
-    """One inspection of one timeline."""
-
-    def __init__(self, inspector: TimelineInspector, message: AskTimeline) -> None:
-        self._core = inspector.core
-        self._index = inspector.links
-        self._message = message
-
-    def read(self, whole: bool) -> Slices[tuple[TimelineInfo, int] | None]:
+    def _read(self, message: AskTimeline, whole: bool) -> Slices[tuple[TimelineInfo, int] | None]:
         """Return the answer; None if rows of the version may have been removed during the read."""
-        core, message = self._core, self._message
+        core = self.core
         bucket, table, owner = split_timeline(message.timeline)
         timeline = core.timelines.of(message.timeline)
         pinned = PinnedTimeline(core, timeline, core.timelines.of(system_timeline(bucket)), timeline.chosen)
-        links = self._index.of_table(bucket, table)
+        links = self.links.of_table(bucket, table)
         named: list[LinkInfo] = []
         left_out = 0
         if message.want != NO_ROWS:
-            named, left_out = self._links_of(links, timeline_hash(table, owner), owner)
+            named, left_out = _links_of(message, links, timeline_hash(table, owner), owner)
         info = TimelineInfo(
             chosen=pinned.version,
             open=_open(timeline),
@@ -119,41 +109,44 @@ class _Inspection:
         )
         if message.want != NO_ROWS:
             takes = _Counts(info, links, message.window) if message.want == COUNTS else _Named(info)
-            if not (yield from self._rows(pinned, takes, info, whole)):
+            if not (yield from _pass_rows(message, pinned, takes, info, whole)):
                 return None
             takes.end()
         return info, pinned.last_write_batch
 
-    def _rows(self, pinned: PinnedTimeline, takes: _Counts | _Named, info: TimelineInfo, whole: bool) -> Slices[bool]:
-        """Pass the rows on, item by item, up to the limit. Return False if the version no longer holds."""
-        message = self._message
-        prefix = rows_prefix(message.timeline)
-        low, high = prefix + message.low, prefix + message.high if message.high else prefix_end(prefix)
-        items = _Items(len(prefix), pinned.version)
-        seen, most = 0, PARTS_PER_ANSWER if is_parts_table(table_in(pinned.key)) else ROWS_PER_ANSWER
-        for part in pinned.rows(low, high, whole=False):  # without interruption if `whole`, but up to the limit
-            if part is None:
-                return False
-            seen += len(part)
-            for key, versions in items.of(part):
-                takes.take(key, versions)
-            if seen >= most or takes.is_full:
-                info.next = items.key  # the item whose rows are incomplete
-                return True
-            if not whole:
-                yield
-        for key, versions in items.last():
-            takes.take(key, versions)
-        return True
 
-    def _links_of(self, links: TableLinks, owner_hash: int, owner: bytes) -> tuple[list[LinkInfo], int]:
-        """Return links within the bounds that list the owner, newest window first, and how many were left out."""
-        low = split_item_key(self._message.low)[0] if self._message.low else MIN_TIMESTAMP
-        high = MAX_TIMESTAMP
-        if self._message.high:  # a bound that consists of a timestamp only excludes that instant
-            high = split_item_key(self._message.high)[0] - (len(self._message.high) == _TIMESTAMP_BYTES)
-        naming = [link for link in links.overlapping(low, high) if link.version_of(owner_hash) >= 0]
-        return [_facts_of(link, owner_hash, owner) for link in naming[:MAX_LINKS]], max(0, len(naming) - MAX_LINKS)
+def _pass_rows(
+    message: AskTimeline, pinned: PinnedTimeline, takes: _Counts | _Named, info: TimelineInfo, whole: bool
+) -> Slices[bool]:
+    """Pass the rows on, item by item, up to the limit. Return False if the version no longer holds."""
+    prefix = rows_prefix(message.timeline)
+    low, high = prefix + message.low, prefix + message.high if message.high else prefix_end(prefix)
+    items = _Items(len(prefix), pinned.version)
+    seen, most = 0, PARTS_PER_ANSWER if is_parts_table(table_in(pinned.key)) else ROWS_PER_ANSWER
+    for part in pinned.rows(low, high, whole=False):  # without interruption if `whole`, but up to the limit
+        if part is None:
+            return False
+        seen += len(part)
+        for key, versions in items.of(part):
+            takes.take(key, versions)
+        if seen >= most or takes.is_full:
+            info.next = items.key  # the item whose rows are incomplete
+            return True
+        if not whole:
+            yield
+    for key, versions in items.last():
+        takes.take(key, versions)
+    return True
+
+
+def _links_of(message: AskTimeline, links: TableLinks, owner_hash: int, owner: bytes) -> tuple[list[LinkInfo], int]:
+    """Return links within the bounds that list the owner, newest window first, and how many were left out."""
+    low = split_item_key(message.low)[0] if message.low else MIN_TIMESTAMP
+    high = MAX_TIMESTAMP
+    if message.high:  # a bound that consists of a timestamp only excludes that instant
+        high = split_item_key(message.high)[0] - (len(message.high) == TIMESTAMP_BYTES)
+    naming = [link for link in links.overlapping(low, high) if link.version_of(owner_hash) >= 0]
+    return [_facts_of(link, owner_hash, owner) for link in naming[:MAX_LINKS]], max(0, len(naming) - MAX_LINKS)
 
 
 class _Items:

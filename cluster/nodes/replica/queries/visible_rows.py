@@ -11,7 +11,7 @@ from typing import TypeVar
 from ....model.timelines.deleted_spans import is_deleted
 from ..state import loops
 from ..state.core import Core
-from ..state.engine import NAME
+from ..state.engine import NAME, Row
 from ..state.receipts import receipt_key
 from ..state.row_kinds import ITEM, POPPED
 from ..state.rows import VERSION_BYTES, Record, decode_record, log_entry, log_key, prefix_end, version_of
@@ -20,7 +20,6 @@ from ..state.timeline import Timeline
 from .slices import PinnedTimeline, Slices, forgetting
 
 T = TypeVar("T")
-Row = tuple[bytes, bytes]  # name and value
 
 _RANGE_ROWS = 20  # cost of a scan, in rows scanned
 _ROW_BYTES = 1_024  # a larger row counts as several

@@ -12,9 +12,10 @@ from typing import Protocol
 from ....errors import Unavailable
 from .settings import ReplicaSettings
 
+Row = tuple[bytes, bytes]
 NAME, VALUE = 0, 1  # of a row, which is a plain pair as RocksDB returns it: scans pass millions of them
 
-Seek = Callable[[bytes], Iterator[tuple[bytes, bytes]]]
+Seek = Callable[[bytes], Iterator[Row]]
 SeekDown = Callable[[bytes, bytes], bytes]
 
 
@@ -91,7 +92,7 @@ class Engine(Protocol):
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the values of many rows. Commits what is pending first."""
 
-    def scan(self, low: bytes, high: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+    def scan(self, low: bytes, high: bytes, *, reverse: bool = False) -> Iterator[Row]:
         """Return the rows with low <= key < high, as of this moment. Commits what is pending first."""
 
     def seeker(self, high: bytes) -> Seek:
@@ -106,10 +107,10 @@ class Engine(Protocol):
     def reverse_seeker(self) -> SeekDown:
         """Return a function that does `last_key`, at a fraction of the cost. Write none of its rows meanwhile."""
 
-    def scan_once(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def scan_once(self, low: bytes, high: bytes) -> Iterator[Row]:
         """Like `scan`, for rows that are not needed again soon: they displace nothing in a cache."""
 
-    def slice_once(self, low: bytes, high: bytes, settings: ReplicaSettings) -> list[tuple[bytes, bytes]]:
+    def slice_once(self, low: bytes, high: bytes, settings: ReplicaSettings) -> list[Row]:
         """Return the rows that `take_slice` takes of `scan_once`. Slices of thousands of rows cost a third less."""
 
 

@@ -41,6 +41,11 @@ encode_segment = msgspec.msgpack.Encoder().encode
 decode_segment = msgspec.msgpack.Decoder(Segment).decode
 
 
+def is_old(core: ReplicaState, written_us: int) -> bool:
+    """Return whether a time is long ago, or far ahead: a wrong clock must not keep anything for good."""
+    return abs(core.wall_us() - written_us) >= core.settings.log_keep_s * 1e6
+
+
 class LogArchive:
     """The segments of one replica."""
 
@@ -49,16 +54,12 @@ class LogArchive:
 
     def add(self, timeline: Timeline, records: list[Record], last: int) -> None:
         """Keep the first records of a log, up to entry `last`, which are about to be emptied or deleted."""
-        if not (records and records[-1].keys) or self.is_old(records[-1]):
+        if not (records and records[-1].keys) or is_old(self._core, records[-1].written):
             return
         emptied = next(at for at, record in enumerate(records) if record.keys)  # an earlier segment has those
         stamps = [last_stamp(record.request_ids) for record in records[:emptied]]
         segment = Segment(last - len(records) + emptied + 1, max([timeline.forgotten, *stamps]), records[emptied:])
         self._core.engine.put(_name(timeline.key, last), encode_segment(segment))
-
-    def is_old(self, record: Record) -> bool:
-        """Return whether a record is from long ago, or far ahead: a wrong clock must not keep it for good."""
-        return abs(self._core.wall_us() - record.written) >= self._core.settings.log_keep_s * 1e6
 
     def after(self, timeline: bytes, version: int) -> Iterator[Segment]:
         """Yield the segments with entries after a version, in order. There may be gaps between them."""

@@ -8,14 +8,12 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from .core import Core
-from .engine import NAME, VALUE
+from .engine import NAME, VALUE, Row
 from .row_kinds import ITEM
 from .rows import prefix_end, rows_prefix
 from .timeline import Timeline
 
 _SEEK_ROWS = 6  # cost of a timeline, in rows
-
-Row = tuple[bytes, bytes]  # name, value
 
 
 class OldRows(NamedTuple):

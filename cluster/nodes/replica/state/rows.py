@@ -129,23 +129,8 @@ class TimelineMeta(msgspec.Struct):
         chosen, floor, log_low, wiped, entry, number, replica, incarnation, boot, split, size = _META.unpack_from(row)
         boot_id = replica, incarnation, boot
         if entry < 0:
-            meta = cls(
-                chosen,
-                floor,
-                log_low,
-                wiped,
-                0,
-                NO_BALLOT,
-                split,
-                size,
-                (),
-                0,
-                0,
-                0,
-                boot_id,
-                (number, boot_id),
-                ~entry,
-            )
+            meta = cls(chosen, floor, log_low, wiped, 0, NO_BALLOT, split, size)
+            meta.origin, meta.ballot, meta.stamp = boot_id, (number, boot_id), ~entry
         else:
             meta = cls(chosen, floor, log_low, wiped, entry, (number, boot_id), split, size)
         if len(row) > (end := _META.size):

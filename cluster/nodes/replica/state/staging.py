@@ -23,7 +23,7 @@ from functools import partial
 from itertools import chain, groupby
 from operator import attrgetter, itemgetter
 
-from .engine import NAME, Engine, Seek, SeekDown, TableFile, last_key
+from .engine import NAME, Engine, Row, Seek, SeekDown, TableFile, last_key
 from .replica_state import ReplicaState
 from .row_kinds import REDIRECT, STAGED
 from .rows import prefix_end
@@ -32,7 +32,6 @@ from .slice_budget import SliceBudget, take_slice
 
 AREA_BYTES = 9  # an area is named by the prefix of its rows: `STAGED` and a number
 
-Row = tuple[bytes, bytes]
 _prefix_of = attrgetter("prefix")
 
 

@@ -18,7 +18,7 @@ as of a later version, or not at all.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
+from dataclasses import replace
 
 import numpy as np
 
@@ -29,10 +29,10 @@ from .engine import NAME
 from .isolation import Isolation
 from .replica_state import ReplicaState
 from .row_kinds import HELD, WIPED, end_of
-from .rows import prefix_end
+from .rows import VERSION_BYTES, prefix_end
 from .sink_bounds import table_prefix_of
+from .slice_budget import take_slice
 
-_VERSION_BYTES = 8
 _BYTES_PER_SLICE = 16 << 10
 
 
@@ -49,7 +49,7 @@ class Wipes:
 
     def note(self, timeline: bytes, wiped: int, deleted_spans: DeletedSpans, links: Sequence[Link]) -> None:
         """Record that a timeline was wiped up to a version, and in some spans."""
-        row = wiped.to_bytes(_VERSION_BYTES, "big") + encode_spans(deleted_spans)
+        row = wiped.to_bytes(VERSION_BYTES, "big") + encode_spans(deleted_spans)
         if not deleted_spans:  # so that erasure rewrites the files with the bounds of earlier spans
             self._core.engine.delete(WIPED + timeline)
         self._core.engine.put(WIPED + timeline, row)
@@ -83,14 +83,9 @@ class Wipes:
 
     def _notes(self, low: bytes, high: bytes) -> list[tuple[bytes, bytes]]:
         """Return a slice of timelines with their `V` rows, one of which may have a thousand spans."""
-        found: list[tuple[bytes, bytes]] = []
-        size = 0
-        for name, row in islice(self._core.engine.scan(low, high), self._core.settings.slice_rows):
-            found.append((name[1:], row))
-            size += len(row)
-            if size >= _BYTES_PER_SLICE:
-                break
-        return found
+        settings = replace(self._core.settings, slice_bytes=_BYTES_PER_SLICE)
+        rows, _ = take_slice(self._core.engine.scan(low, high), settings)
+        return [(name[1:], row) for name, row in rows]
 
     def _check_each(self, notes: Sequence[tuple[bytes, bytes]], links: Sequence[Link]) -> None:
         """Check one timeline after the other, to find the timeline that fails."""
@@ -131,8 +126,8 @@ class Wipes:
         deletions: list[tuple[int, int, int, int]] = []  # index of the timeline, version, first and last instant
         for at, (timeline, note) in enumerate(notes):
             hashes.append(timeline_hash(*split_timeline(timeline)[1:]))
-            deletions.append((at, int.from_bytes(note[:_VERSION_BYTES], "big"), MIN_TIMESTAMP, MAX_TIMESTAMP))
-            deletions += [(at, span.version, *span.instants) for span in decode_spans(note[_VERSION_BYTES:])]
+            deletions.append((at, int.from_bytes(note[:VERSION_BYTES], "big"), MIN_TIMESTAMP, MAX_TIMESTAMP))
+            deletions += [(at, span.version, *span.instants) for span in decode_spans(note[VERSION_BYTES:])]
         of, versions, firsts, lasts = np.array(deletions, dtype=np.int64).reshape(-1, 4).T
         owners = np.array(hashes, dtype=np.uint64)[of]
         are_held = np.zeros(len(notes), dtype=np.bool_)
@@ -142,10 +137,10 @@ class Wipes:
         rows = self._core.engine.get_many([HELD + timeline for timeline, _ in notes])
         for (timeline, note), is_held, row in zip(notes, are_held.tolist(), rows, strict=True):
             if is_held:
-                self._core.engine.put(HELD + timeline, note[:_VERSION_BYTES])
+                self._core.engine.put(HELD + timeline, note[:VERSION_BYTES])
             elif row is not None:
                 self._core.engine.delete(HELD + timeline)
-                if len(note) > _VERSION_BYTES:
+                if len(note) > VERSION_BYTES:
                     self._visit(timeline)
             self._count(table_prefix_of(timeline), is_held - (row is not None))
 

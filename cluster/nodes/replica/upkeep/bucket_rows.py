@@ -16,7 +16,7 @@ import numpy as np
 from ....model.keys import bucket_of, bucket_prefix, is_system
 from ....model.messages import NO_BALLOT, EngineRows
 from ....model.placement.bucket_set import BucketSet
-from ..state.engine import Engine
+from ..state.engine import Engine, Row
 from ..state.row_kinds import ITEM, KEPT, META, POPPED, RECEIPT, Trait, having
 from ..state.rows import VERSION_BYTES, TimelineMeta, prefix_end
 
@@ -28,8 +28,6 @@ _ROW_BYTES = 512  # a larger row counts as several, so that an answer fits in a 
 OTHER_ROWS = 16  # rows of other buckets that are passed before seeking instead; a seek costs as much
 # Items first: there are usually more of them, so they decide where an answer ends.
 _COPIED = sorted(having(Trait.COPIED), key=lambda kind: kind != ITEM)
-
-Row = tuple[bytes, bytes]
 
 
 def walk(engine: Engine, kind: bytes, buckets: Sequence[int], cursor: bytes) -> Iterator[tuple[bool, bytes, bytes]]:

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator
 from dataclasses import dataclass, field
-from enum import Enum, auto
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -32,21 +31,6 @@ MOST_SUMMARY_ROWS = 32_000  # of one file: they wait in memory, and are written 
 _SMALL_SHARE = 1 / 4  # of a full file. The engine never merges ingested files for their size, so few may be smaller.
 _UNUSED = TimelineMeta()
 _kind_of = itemgetter(ROW_HEAD_BYTES - 1)
-
-
-class Route(Enum):
-    """The ways in which a state is installed."""
-
-    SINGLY = auto()  # through the timeline in memory, where it is compared with what the replica has
-    IN_BATCH = auto()  # `BulkInstall.put`
-    IN_FILE = auto()  # `BulkInstall.try_buffer`, and in a batch if that declines
-
-
-def route(state: TimelineState, *, is_known: bool, may_buffer: bool) -> Route:
-    """Return the way for a state. `is_known`: see `are_known`."""
-    if is_known or not _is_whole_and_of_items(state):
-        return Route.SINGLY
-    return Route.IN_FILE if may_buffer else Route.IN_BATCH
 
 
 class _StateSummary(NamedTuple):
@@ -88,7 +72,7 @@ class BulkInstall:
 
     def put(self, states: list[TimelineState]) -> int:
         """Install states in one write. Return its engine batch."""
-        assert all(map(_is_whole_and_of_items, states)), "only whole states of items are installed in bulk"
+        assert all(map(is_whole_and_of_items, states)), "only whole states of items are installed in bulk"
         for state in states:  # first, since it may read, and each read commits
             self._put_receipts(state)
         self._core.is_half_written = True
@@ -100,7 +84,7 @@ class BulkInstall:
 
     def try_buffer(self, state: TimelineState) -> bool:
         """Add a state to the file, or begin one. Return False if it has to be `put` instead."""
-        assert _is_whole_and_of_items(state), "only whole states of items are installed in bulk"
+        assert is_whole_and_of_items(state), "only whole states of items are installed in bulk"
         self.ingest_or_discard_from(state.timeline)
         buffer = self._buffer or self._new_buffer()
         if buffer is None:
@@ -196,7 +180,7 @@ def first_state(installment: TimelineState) -> IncomingState:
     return state
 
 
-def _is_whole_and_of_items(state: TimelineState) -> bool:
+def is_whole_and_of_items(state: TimelineState) -> bool:
     """Return whether a state is in one installment, and not of links, which the replica has to apply."""
     return not (state.before or state.more or is_system(state.timeline))
 

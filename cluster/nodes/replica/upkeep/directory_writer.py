@@ -15,7 +15,7 @@ from ....model.blocks.link import Carried, Link
 from ....model.keys import MIN_TIMESTAMP, bucket_prefix, system_timeline
 from ....model.messages import pack_i64
 from ..state.core import Core
-from ..state.engine import NAME
+from ..state.engine import NAME, Row
 from ..state.link_directory import (
     ENTRY,
     LATER,
@@ -40,8 +40,6 @@ _ROWS_PER_SLICE = 32
 
 _ENTRIES = np.dtype([("start", "<i8"), ("version", "<i8"), ("kind", "u1"), ("rows", "u1")])
 assert _ENTRIES.itemsize == ENTRY.size
-
-_Row = tuple[bytes, bytes]  # name, value
 
 
 class _Columns(NamedTuple):
@@ -133,7 +131,7 @@ def _columns_of(link: Link) -> list[_Columns]:
     return found
 
 
-def _shards(place: bytes, columns: Sequence[_Columns], bits: int) -> Iterator[_Row]:
+def _shards(place: bytes, columns: Sequence[_Columns], bits: int) -> Iterator[Row]:
     """Yield all shards, empty ones too. Only the entries of one slice of them are in memory at once."""
     for first in range(0, 1 << bits, _ROWS_PER_SLICE):
         numbers = range(first, min(first + _ROWS_PER_SLICE, 1 << bits))
@@ -153,7 +151,7 @@ def _shards(place: bytes, columns: Sequence[_Columns], bits: int) -> Iterator[_R
             yield shard_key(place, number), hashes[start:end].tobytes() + entries[start:end].tobytes()
 
 
-def _window_rows(place: bytes, links: Sequence[Link]) -> Iterator[_Row]:
+def _window_rows(place: bytes, links: Sequence[Link]) -> Iterator[Row]:
     for link in links:
         further = [
             link.blocks[at : at + BLOCKS_PER_ROW] for at in range(BLOCKS_PER_ROW, len(link.blocks), BLOCKS_PER_ROW)

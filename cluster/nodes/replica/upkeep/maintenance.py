@@ -42,7 +42,7 @@ from ....model.messages import DELETE, NO_BALLOT, WatchedEntry
 from ....model.timelines.id_kinds import last_stamp
 from ..paxos.acceptor import Acceptor
 from ..state.core import Core
-from ..state.engine import NAME, Engine
+from ..state.engine import NAME, Engine, Row
 from ..state.kept_changes import entry_of
 from ..state.link_index import NO_ENTRY, LinkIndex
 from ..state.loops import is_newest
@@ -82,8 +82,6 @@ TRIM_ITEMS = 1_000  # items in the entries that one call trims: about 6 ms
 TRIM_SLICES = 4  # one call reads this many times `slice_bytes`, or the bytes of the last entry
 _FEW_LINKS = 2
 _LEAST_ITEM_BYTES = MIN_ITEM_KEY_BYTES + 3  # in a log record
-
-_Row = tuple[bytes, bytes]  # name, value
 
 
 class Maintenance:
@@ -346,7 +344,7 @@ class Maintenance:
         plain = PlainEvictions(core, links, self.links.of_table(bucket, table).needed)
         ahead = ScanNeeds(core.upcoming, core.engine, place, stop)
         at, is_stuck, complete = ITEM + place, False, True
-        others: list[tuple[bytes, _Row, Iterable[_Row]]]
+        others: list[tuple[bytes, Row, Iterable[Row]]]
         while at:
             for _ in ahead.before(at[1:]):
                 yield True
@@ -369,7 +367,7 @@ class Maintenance:
         return complete
 
     def _evict_timeline(
-        self, key: bytes, links: list[Link], first: _Row, rows: Iterable[_Row], now: float
+        self, key: bytes, links: list[Link], first: Row, rows: Iterable[Row], now: float
     ) -> Generator[bool, None, bool]:
         """Do the same as `_evict_table` for one timeline, given its first row and those that follow."""
         owner_hash = timeline_hash(links[0].table, owner_in(key))
@@ -555,7 +553,7 @@ class _EvictableRows:
         self.high = prefix + timestamp_floor(min(link.window_end, rule.event_before))
         self._rule = rule
 
-    def names(self, rows: list[_Row]) -> list[bytes]:
+    def names(self, rows: list[Row]) -> list[bytes]:
         """Return the names of rows to delete, given rows of whole items in order.
 
         For each item, its newest row up to the rule's version decides.
@@ -577,12 +575,12 @@ def _evicts_before(link: Link) -> int:
     return min(link.window_end, max([link.event_before, *(part.event_before for part in link.carried)]))
 
 
-def _whole_items(rows: Iterable[_Row], high: bytes, budget: SliceBudget) -> Iterator[tuple[list[_Row], bool]]:
+def _whole_items(rows: Iterable[Row], high: bytes, budget: SliceBudget) -> Iterator[tuple[list[Row], bool]]:
     """Split the rows with a name below `high` into slices that never end within an item. Values are left out.
 
     Yield each with whether it is the last.
     """
-    part: list[_Row] = []
+    part: list[Row] = []
     is_full = False
     for name, row in rows:
         if name >= high:

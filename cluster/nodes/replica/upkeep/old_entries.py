@@ -33,8 +33,9 @@ from ....model.messages import DELETE, PUT
 from ....model.messages.deletion_summary import later_summary
 from ....model.timelines.id_kinds import last_stamp
 from ..state.core import Core
-from ..state.engine import NAME, VALUE
+from ..state.engine import NAME, VALUE, Row
 from ..state.link_index import LinkIndex
+from ..state.log_archive import is_old
 from ..state.needs import TIMELINES_AT_ONCE, Need, Part
 from ..state.past_deletions import condensed, with_records
 from ..state.request_ids import FEW_ENTRIES
@@ -68,8 +69,6 @@ _AT_ONCE = 2 * TIMELINES_AT_ONCE
 _ROW_BYTES = 256  # of a log with its values, whose records cost as much as a row
 _KEYS_A_ROW = 8  # item keys in log records that cost as much as a row
 _LIVE_ROWS = 1_000  # live rows that a search for tombstones may pass, plus a few per tombstone found
-
-_Row = tuple[bytes, bytes]
 
 
 @dataclass(slots=True)
@@ -276,12 +275,12 @@ class OldEntries:
             room -= len(record.keys) or 1
         return found
 
-    def _rows(self, key: bytes) -> Iterator[list[_Row]]:
+    def _rows(self, key: bytes) -> Iterator[list[Row]]:
         """Yield all rows of a timeline in slices, each of which is read when it is due, and ends with an item."""
         low = rows_prefix(key)
         high = prefix_end(low)
         while low:
-            part: list[_Row] = []
+            part: list[Row] = []
             scan, low, size = self._core.engine.scan(low, high), b"", 0
             for row in scan:
                 is_full = len(part) >= self._core.settings.slice_rows or size >= self._core.settings.slice_bytes
@@ -359,10 +358,10 @@ class OldEntries:
         log = self._records(timeline.key, 1, timeline.checked, any_age=True) + records
         return _names_no_item_twice([record for _, record in log], records[-1][0])
 
-    def _rows_of(self, key: bytes, items: list[bytes]) -> tuple[list[_Row], int]:
+    def _rows_of(self, key: bytes, items: list[bytes]) -> tuple[list[Row], int]:
         """Return all rows of the first few `items` (ascending), maybe with others, and how many items that covers."""
         scan, prefix, most = self._core.engine.scan, rows_prefix(key), _ROWS_PER_ITEM * len(items)
-        rows: list[_Row] = []
+        rows: list[Row] = []
         size = 0
         for row in scan(prefix + items[0], prefix + items[-1] + b"\xff"):  # they are usually adjacent
             if size >= self._core.settings.slice_bytes and _item_of(row) != _item_of(rows[-1]):
@@ -382,7 +381,7 @@ class OldEntries:
                 size += len(row[VALUE])
         return rows, len(items)
 
-    def _delete_among(self, timeline: Timeline, rows: list[_Row], last: int) -> None:
+    def _delete_among(self, timeline: Timeline, rows: list[Row], last: int) -> None:
         """Delete those of `rows` that are hidden at every version from `last` on."""
         if not timeline.cleared and len({name[:-VERSION_BYTES] for name, _ in rows}) == len(rows):
             return  # nearly always
@@ -420,7 +419,7 @@ class OldEntries:
             self._drop_tombstones(key, rows, last)
             yield
 
-    def _drop_tombstones(self, key: bytes, rows: list[_Row], last: int) -> None:
+    def _drop_tombstones(self, key: bytes, rows: list[Row], last: int) -> None:
         """Delete the tombstones up to entry `last` among rows of whole items, whose hidden rows are gone."""
         if doomed := [name for name, row in rows if version_of(name) <= last and kind_of(row) == DELETE]:
             self._core.links_dropped += is_system(key)
@@ -507,11 +506,6 @@ class OldEntries:
         self._core.counters.add("old_entries_deleted", len(doomed))
 
 
-def is_old(core: Core, written_us: int) -> bool:
-    """Return whether a time is long ago, or far ahead: a wrong clock must not keep anything for good."""
-    return abs(core.wall_us() - written_us) >= core.settings.log_keep_s * 1e6
-
-
 def forget_records(core: Core, timeline: Timeline, last: int, stamp: int, written: int) -> None:
     """Update a timeline whose records up to entry `last` are being deleted, given their greatest stamp and time."""
     timeline.log_low = last + 1
@@ -534,6 +528,6 @@ def _items_of(records: list[tuple[int, Record]]) -> list[bytes]:
     return sorted({item for _, record in records for item in keys_with_rows(record.kinds, record.keys)})
 
 
-def _item_of(row: _Row) -> bytes:
+def _item_of(row: Row) -> bytes:
     """Return the name of a row without its version."""
     return row[NAME][:-VERSION_BYTES]

@@ -9,14 +9,16 @@ An old receipt with holds stays. Each sweep hands it to the node, which finds ou
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator
+from dataclasses import replace
 
 from ....model.timelines.holds import Hold, holds_in
 from ....model.timelines.id_kinds import has_holds
 from ..state.core import Core
-from ..state.engine import NAME, VALUE
+from ..state.engine import NAME
 from ..state.receipts import decode_receipt, encode_receipt, popped_at_us
 from ..state.row_kinds import POPPED, RECEIPT
 from ..state.rows import VERSION_BYTES, prefix_end
+from ..state.slice_budget import take_slice
 
 SWEEPS = 24  # within `keys_for`
 _SLICE_BYTES = 32 << 10
@@ -99,10 +101,5 @@ class OldReceipts:
         return oldest_us
 
     def _slice(self, low: bytes, kind: bytes) -> list[tuple[bytes, bytes]]:
-        rows, size = [], 0
-        for row in self._core.engine.scan_once(low, prefix_end(kind)):
-            rows.append(row)
-            size += len(row[VALUE])
-            if len(rows) >= self._core.settings.slice_rows or size >= _SLICE_BYTES:
-                break
-        return rows
+        settings = replace(self._core.settings, slice_bytes=_SLICE_BYTES)
+        return take_slice(self._core.engine.scan_once(low, prefix_end(kind)), settings)[0]

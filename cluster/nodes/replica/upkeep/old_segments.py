@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from ..state.core import Core
 from ..state.engine import NAME, VALUE
-from ..state.log_archive import Segment, decode_segment, encode_segment
+from ..state.log_archive import Segment, decode_segment, encode_segment, is_old
 from ..state.row_kinds import ARCHIVE, end_of
 from ..state.rows import VERSION_BYTES, prefix_end
 
@@ -45,7 +45,7 @@ class OldSegments:
             if name[1:-VERSION_BYTES] != timeline:  # only once, so that further deletions can't keep it from ending
                 timeline = name[1:-VERSION_BYTES]
                 wiped = core.timelines.last_wipe(timeline) if is_purge else 0
-            if core.archive.is_old(segment.records[-1]):
+            if is_old(core, segment.records[-1].written):
                 core.engine.delete(name)
             elif segment.first <= wiped:
                 self._remove_keys(name, segment, wiped)

@@ -18,11 +18,12 @@ from ....model.messages import PUT
 from ....model.timelines.id_kinds import last_stamp
 from ..state.core import Core
 from ..state.engine import Seek
+from ..state.log_archive import is_old
 from ..state.oldest_rows import OldRows
 from ..state.past_deletions import condensed, with_records
 from ..state.row_kinds import LOG
 from ..state.rows import Record, decode_record, log_key, prefix_end, rows_prefix, version_of, written_of
-from .old_entries import forget_records, is_old
+from .old_entries import forget_records
 
 _RECORD_BYTES = 4_096  # larger records are left to a visit, which reads them in slices
 _RECORDS_A_ROW = 2  # and so are more records than this

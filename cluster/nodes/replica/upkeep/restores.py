@@ -55,7 +55,7 @@ from ..paxos.incoming import add_rows
 from ..queries.slices import Slices
 from ..state import loops
 from ..state.core import Core
-from ..state.engine import NAME
+from ..state.engine import NAME, Row
 from ..state.loops import frame_head
 from ..state.row_kinds import META, end_of
 from ..state.rows import (
@@ -70,7 +70,7 @@ from ..state.rows import (
 )
 from ..state.saved_receipts import put_saved
 from ..state.timeline import IncomingState, Timeline
-from .bulk_install import BulkInstall, Route, first_state, route
+from .bulk_install import BulkInstall, first_state, is_whole_and_of_items
 
 DIGEST_BYTES = 16
 BUCKETS_PER_ANSWER = 1_000
@@ -81,7 +81,6 @@ _ROW_BYTES = 4_096  # a larger row counts as several
 _HEAD = struct.Struct("<qqI")
 
 Ids = Sequence[tuple[int, list[bytes]]]
-_Row = tuple[bytes, bytes]
 
 
 class _Installments(NamedTuple):
@@ -152,7 +151,7 @@ class Restores:
     def is_empty(self) -> bool:
         """Return whether no timeline but the store's own is in memory or has a meta row."""
         on_disk = (name[1:] for name, _ in self._core.engine.scan(META, end_of(META)))
-        return all(map(_is_own, on_disk)) and all(map(_is_own, self._core.timelines.occupied()))
+        return not (any(map(is_backed_up, on_disk)) or any(map(is_backed_up, self._core.timelines.occupied())))
 
     def begin(self, restore: str, epoch: int, *, first: bool) -> int:
         """Record that this replica takes part. Return the engine batch that must be durable before that is confirmed.
@@ -192,14 +191,10 @@ class Restores:
         batch: list[TimelineState] = []
         after = 0
         for state, is_known in zip(message.states, self._bulk.are_known(keys), strict=True):
-            match route(state, is_known=is_known, may_buffer=message.may_buffer):
-                case Route.SINGLY:
-                    after = max(after, self._take_singly(state))
-                case Route.IN_BATCH:
-                    batch.append(state)
-                case Route.IN_FILE:
-                    if not self._bulk.try_buffer(state):
-                        batch.append(state)
+            if is_known or not is_whole_and_of_items(state):
+                after = max(after, self._take_singly(state))
+            elif not (message.may_buffer and self._bulk.try_buffer(state)):
+                batch.append(state)
         return self._bulk.put(batch) if batch else after
 
     def _take_singly(self, state: TimelineState) -> int:
@@ -238,7 +233,7 @@ class Restores:
             self._installments[timeline.key] = _Installments(known.state, installment.after, cursor)
 
     def _write(
-        self, timeline: Timeline, state: IncomingState, rows: list[_Row], receipts: bytes | None, *, is_last: bool
+        self, timeline: Timeline, state: IncomingState, rows: list[Row], receipts: bytes | None, *, is_last: bool
     ) -> None:
         """Put rows straight in their places: they are hidden until the last installment sets the version."""
         _require_unused(timeline)
@@ -257,7 +252,7 @@ class Restores:
         self._core.meta_rows.save(timeline)  # this replica is no longer empty
         self._core.touch(timeline)
 
-    def _compare(self, timeline: Timeline, known: _Installments, rows: list[_Row], *, is_last: bool) -> None:
+    def _compare(self, timeline: Timeline, known: _Installments, rows: list[Row], *, is_last: bool) -> None:
         state = known.state
         same = (timeline.chosen, timeline.wiped, timeline.deleted_spans) == (
             state.version,
@@ -315,7 +310,7 @@ class Restores:
                 key = name[1:]
                 core.isolation.set_subject(key)
                 meta = TimelineMeta.decode(meta_row)
-                if not meta.chosen or _is_own(key):
+                if not meta.chosen or not is_backed_up(key):
                     continue
                 has_ids = meta.log_low <= meta.chosen
                 digest.begin(
@@ -354,7 +349,7 @@ class _BucketRows:
         return bool(following)
 
 
-def _slices_of(core: Core, prefix: bytes) -> Iterator[list[_Row]]:
+def _slices_of(core: Core, prefix: bytes) -> Iterator[list[Row]]:
     """Yield the rows under a prefix. Each slice has a scan of its own, so that a pause holds on to no file."""
     settings = replace(core.settings, slice_rows=ROWS_PER_SLICE)
     low = prefix
@@ -366,11 +361,6 @@ def _slices_of(core: Core, prefix: bytes) -> Iterator[list[_Row]]:
 def _require_unused(timeline: Timeline) -> None:
     if not timeline.is_unused() or timeline.proposal or timeline.waiting:
         raise InvalidRequest(f"{_name(timeline.key)} is being written: restore the backup to an empty cluster")
-
-
-def _is_own(key: bytes) -> bool:
-    """Return whether a timeline describes this cluster, and no data."""
-    return not is_backed_up(key)
 
 
 def _all_ids(core: Core, key: bytes, meta: TimelineMeta) -> list[tuple[int, list[bytes]]]:

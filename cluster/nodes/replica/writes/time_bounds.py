@@ -15,9 +15,7 @@ from ....errors import InvalidRequest
 from ....model.keys import MIN_TIMESTAMP, table_in
 from ....model.messages import APPEND, PUT, TOO_FAR_AHEAD, TOO_FAR_BEHIND, UNIT_CHANGED, Write
 from ....model.placement.topology import TablePolicy, Topology
-from .appends import TIMESTAMP_BYTES
-
-_UNIT_BYTES = 4  # the key of an append without a time
+from .appends import TIMESTAMP_BYTES, UNIT_BYTES
 
 
 class OutOfBounds(NamedTuple):
@@ -67,7 +65,7 @@ class TimeBounds:
             return found
         for at, timeline in enumerate(message.timelines):
             for key in message.keys[lows[at] : lows[at + 1]]:
-                policy = self._policy_of(timeline) if len(key) == _UNIT_BYTES else None
+                policy = self._policy_of(timeline) if len(key) == UNIT_BYTES else None
                 if policy is not None and int.from_bytes(key, "big") != policy.per_second:
                     found[at] = OutOfBounds(UNIT_CHANGED, policy.per_second)
         return found

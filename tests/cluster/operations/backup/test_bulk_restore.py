@@ -21,7 +21,6 @@ from timetier.cluster.model.timelines.id_kinds import stamp_at, stamp_of
 from timetier.cluster.nodes.replica.state.row_kinds import ITEM, LOG, META, TASK
 from timetier.cluster.nodes.replica.state.rows import TimelineMeta, prefix_end, row_key
 from timetier.cluster.nodes.replica.upkeep import restores
-from timetier.cluster.nodes.replica.upkeep.bulk_install import Route
 from timetier.cluster.nodes.replica.upkeep.restores import ROWS_PER_SLICE, BucketDigest
 from timetier.cluster.operations.backup.archive.reader import find_backup, read_part
 from timetier.cluster.operations.backup.archive.target import Target
@@ -108,7 +107,7 @@ def test_a_replica_gets_the_same_rows_as_from_single_states(
 
     in_bulk = virtual_time.run(restored(singly=False))
     assert all(in_bulk), "it has rows of each kind, also of the log"
-    monkeypatch.setattr(restores, "route", lambda *_, **__: Route.SINGLY)
+    monkeypatch.setattr(restores, "is_whole_and_of_items", lambda _state: False)
     assert virtual_time.run(restored(singly=True)) == in_bulk
 
 
