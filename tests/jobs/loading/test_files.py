@@ -21,7 +21,7 @@ from timetier.jobs.loading import json_files, json_scanner
 from timetier.jobs.loading.options import FileOptions
 from timetier.jobs.loading.places import InputPlace, find_places
 from timetier.jobs.loading.rejects import Rejects
-from timetier.jobs.loading.sources import ColumnChunk, Source, open_source
+from timetier.jobs.loading.sources import ColumnChunk, RecordChunk, Source, open_source
 
 WANTED = ("u", "at")
 
@@ -375,9 +375,9 @@ def test_json_by_columns_is_refused_with_what_to_do(tmp_path: Path) -> None:
         Read(path)
 
 
-def test_records_can_be_seen_as_columns(tmp_path: Path) -> None:
+def test_a_json_array_is_read_as_records(tmp_path: Path) -> None:
     (chunk,) = open_source(write(tmp_path / "rows.json", ARRAY), Rejects()).chunks
-    assert chunk.records == ROWS
+    assert isinstance(chunk, RecordChunk) and chunk.records == ROWS
 
 
 def test_nan_becomes_null_in_json(tmp_path: Path) -> None:

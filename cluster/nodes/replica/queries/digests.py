@@ -47,9 +47,8 @@ from ..state.rows import (
     rows_prefix,
     version_of,
 )
-from ..state.timeline import Timeline
 from .bulk_reads import BulkAnswer, ShortTimelines, State, last_batch, states_of
-from .slices import PinnedTimeline, Slices, in_one_slice, read_pinned
+from .slices import PinnedTimeline, Slices, read_pinned
 from .visible_rows import NewestRows
 
 TIMELINES_PER_ANSWER = 400  # about 10 ms of work
@@ -132,12 +131,6 @@ class DigestIndex:
         found = yield from read_pinned(_Digest(self, key, at, wiped).read)
         self.core.tails.release(key, QUERY, found.version)
         return found
-
-    def of(self, timeline: Timeline, at: int) -> tuple[bytes | None, int]:
-        """Return the digest as of version `at`, None if this replica cannot compute it, and the bytes read for it."""
-        found = in_one_slice(_Digest(self, timeline.key, at).read(True))
-        assert found is not None, "nothing happens within one slice"
-        return found.digest, found.nbytes
 
 
 class _Found(NamedTuple):

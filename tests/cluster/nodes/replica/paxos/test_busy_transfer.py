@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from groups.digests import digest_at
 from groups.replica_group import ReplicaGroup, key_of, write_message
 from timetier.cluster.model.keys import priority
 from timetier.cluster.model.messages import Check, Checked, pack_i64, pack_u32
@@ -129,8 +130,7 @@ def damage(group: ReplicaGroup, number: int) -> None:
 
 
 def digest_of(group: ReplicaGroup, number: int, at: int) -> bytes | None:
-    replica = group.replica(number)
-    return replica.digests.of(replica.core.timelines.of(ALICE), at)[0]
+    return digest_at(group.replica(number), ALICE, at)
 
 
 @pytest.mark.parametrize("writing", [False, True])

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 from clusters.storage_cluster import StorageCluster
+from groups.digests import digest_at
 from groups.replica_group import ReplicaGroup, key_of, write_message
 from support import virtual_time
 from timetier.cluster.model.blocks.link import FORMAT, Block, Link, decode_link, encode_link
@@ -210,7 +211,7 @@ class Writer:
         replica = self.group.replica(self.number)
         timeline = replica.core.timelines.of(key)
         system = replica.core.timelines.of(SYSTEM).chosen
-        self.digests[key, timeline.chosen, system] = replica.digests.of(timeline, timeline.chosen)[0]
+        self.digests[key, timeline.chosen, system] = digest_at(replica, key, timeline.chosen)
 
     def link(self) -> None:
         """Have alice's items of a window sink: from then on her rows may be evicted."""

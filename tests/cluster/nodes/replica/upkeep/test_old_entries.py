@@ -12,6 +12,7 @@ import pytest
 from clusters.storage_cluster import topology
 from fakes.memory_engine import MemoryEngine
 from groups.cold_links import commit, link_of
+from groups.digests import digest_at
 from groups.replica_group import ReplicaGroup, key_of, write_message
 from groups.scripted_group import ALICE, BUCKET, FIRST, SECOND, SYSTEM, THIRD, ScriptedGroup, open_accept, rid
 from support.client_settings import client_settings
@@ -522,7 +523,7 @@ def test_a_meta_row_without_a_log_keeps_all_facts() -> None:
 
 def test_replicas_that_trim_at_different_times_are_equal() -> None:
     def compared() -> str:
-        digests = [group.replica(n).digests.of(group.replica(n).core.timelines.of(ALICE), 4)[0] for n in ALL]
+        digests = [digest_at(group.replica(n), ALICE, 4) for n in ALL]
         assert None not in digests
         return verdict({n: DigestReport(4, 0, digest or b"") for n, digest in zip(ALL, digests, strict=True)}, 3)
 
