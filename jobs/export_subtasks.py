@@ -9,6 +9,7 @@ from concurrent.futures import CancelledError, Future
 from functools import partial
 from typing import Any, NamedTuple
 
+from ..cluster.access.catalog.timeline_listing import list_timelines
 from ..cluster.access.datasets.access import RunOnLoop, TableAccess
 from ..cluster.access.datasets.dataset import DatasetColumns
 from ..cluster.access.datasets.whole_table import Selection, TableScan
@@ -97,7 +98,7 @@ class _Export:
 async def _read(order: ExportOrder, buckets: Sequence[int], context: TaskContext) -> Tally:
     """A subtask: read some buckets, wherever they move meanwhile. The scan blocks, so it has a thread."""
     calls, view, tally = _CallsFromThread(), context.view, Tally()
-    access = TableAccess(order.table, order.policy, view, context.transport)
+    access = TableAccess(order.table, order.policy, view, context.transport, partial(list_timelines, view))
     scan = TableScan(access, calls.run, DatasetColumns(order.policy, text=False, times=False))
     selection = order.selection._replace(only=BucketSet.of(buckets, view.routing.topology.buckets))
     loop = asyncio.get_running_loop()

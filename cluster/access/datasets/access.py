@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any, NamedTuple
 
+from ...infra.scripting.effects import Script
 from ...infra.scripting.view import View
 from ...infra.transports.base import Transport
 from ...model.placement.topology import TablePolicy
@@ -14,9 +15,10 @@ RunOnLoop = Callable[[Coroutine[Any, Any, Any]], Any]
 
 
 class TableAccess(NamedTuple):
-    """A table, and the connection to its cluster."""
+    """A table, and the connection to its cluster. `list_timelines`: that of the client, bound to `view`."""
 
     name: str
     policy: TablePolicy
     view: View
     transport: Transport
+    list_timelines: Callable[..., Script[Any]]

@@ -52,6 +52,7 @@ async def dataset_of(
     """Create a dataset of the live rows of a table. Raises InvalidRequest, Unavailable."""
     data = await live_data_of(table, text=text, times=times, settings=settings)
     scan = TableScan(table, run, data.shape)
-    if data.fragments and await drive(has_timelines(table.view, parts_table(table.name.encode())), table.transport):
+    parts = parts_table(table.name.encode())
+    if bool(data.fragments) and await drive(has_timelines(table.view, parts), table.transport):
         return TableDataset(ColdScan(scan, data.fragments))
     return open_dataset(data.table, data.fragments, data.shape, scan.source.read)

@@ -47,7 +47,6 @@ from ...model.keys import (
 )
 from ...model.messages import BULK_READS, AskItems, Items, RowFilter
 from ...model.placement.bucket_set import BucketSet
-from ..catalog.timeline_listing import list_timelines
 from .access import RunOnLoop, TableAccess
 from .block_source import BlockSource
 from .dataset import DatasetColumns
@@ -210,11 +209,11 @@ class TableScan:
             keys = (timeline_key(name, owner, table.view.routing.topology.buckets) for owner in selection.owners)
             yield _Listed({}, [key for key in keys if bucket_of(key) in buckets], buckets.start, len(buckets))
             return
-        cursor, limit = bucket_prefix(buckets.start), most or LISTED
+        cursor = bucket_prefix(buckets.start)
         while cursor:
             first = bucket_of(cursor)
-            listing = list_timelines(
-                table.view, name, b"", cursor, limit, only_versions=True, end_bucket=buckets.stop, only=selection.only
+            listing = table.list_timelines(
+                name, b"", cursor, most or LISTED, only_versions=True, end_bucket=buckets.stop, only=selection.only
             )
             found, cursor = self._run(drive(listing, table.transport))
             floors = {one.timeline: one.version for one in found}

@@ -14,6 +14,7 @@ from msgspec.structs import astuple
 
 from ...access.catalog.owner_pages import OwnersPage, prefix_bytes, with_text_owner
 from ...access.catalog.table_changes import ChangesPage, with_text_owners
+from ...access.catalog.timeline_listing import list_timelines
 from ...access.consumers.state import Options
 from ...access.datasets.access import TableAccess
 from ...access.requests.batch import version_conflict
@@ -1031,7 +1032,8 @@ def _unless_item_refused(key: IdempotencyKey | None, refusal: Rejected, request:
 def access_to(table: AsyncTable[Any]) -> TableAccess:
     """Return what datasets need of a table."""
     view = table.store.view
-    return TableAccess(table.name, table.policy, view, table.store.transport)
+    listing = partial(list_timelines, view)
+    return TableAccess(table.name, table.policy, view, table.store.transport, listing)
 
 
 def dataset_of_table(table: AsyncTable[Any], run: Callable[..., Any], *, text: bool, times: bool) -> ds.Dataset:

@@ -22,6 +22,7 @@ from clusters.rebalancing_cluster import HookedTransport, RebalancingCluster
 from clusters.storage_cluster import DAY_US, NUMBERS, POLICY
 from clusters.sync_tiers import NOW_US, BlockingTiers, tiers_in_thread
 from support import page_examples, virtual_time
+from timetier.cluster.access.catalog.timeline_listing import list_timelines
 from timetier.cluster.access.datasets import whole_table
 from timetier.cluster.access.datasets.access import TableAccess
 from timetier.cluster.access.datasets.block_source import BlockSource
@@ -203,7 +204,8 @@ def test_buckets_move_between_any_two_requests(tmp_path: Path, monkeypatch: pyte
                     if isinstance(message, AskItems | AskOverlay) and asked % 3 == 1:
                         await cluster.move(to, batches=1)
 
-                access = TableAccess("t", policy, cluster.view, HookedTransport(cluster, before))
+                listing = partial(list_timelines, cluster.view)
+                access = TableAccess("t", policy, cluster.view, HookedTransport(cluster, before), listing)
                 scan = TableScan(access, run, DatasetColumns(policy, text=False, times=False))
                 assert await asyncio.to_thread(rows_of, scan.batches(selection)) == rows
                 await cluster.move(to)
