@@ -1,12 +1,6 @@
-"""Takes a backup. Read `take.py` first; `copying.py` and `order.py` divide the work into subtasks.
+"""Takes a backup. Read `take.py` first, then `cut.py`, which takes the state of all storage groups at one instant.
 
-| file | subject |
-|---|---|
-| `cut.py`, `cut_dump.py` | take the state of all storage groups at one instant, and read it (scripts) |
-| `bucket_reader.py`, `cold_copies.py` | the subtasks: buckets into parts, and cold files |
-| `group_dump.py` | consumer groups |
-| `reuse.py` | takes unchanged timelines from the backup before |
-| `erased_names.py`, `waiting_parts.py` | leave out erased owners, and large values that only wait for consumers |
-| `own_folder.py` | keeps apart the commands that take a backup under one name |
-| `held_up.py` | ends an ordinary backup that waits for a lost timeline, or a group that is down |
+`copying.py` divides the work into subtasks: buckets into parts (`bucket_reader.py`, `cut_dump.py`, `reuse.py`), and
+cold files (`cold_copies.py`). `erased_names.py` and `waiting_parts.py` say what is left out. `own_folder.py` keeps
+commands apart, and `held_up.py` ends a backup that waits for a lost timeline, or for a group that is down.
 """
