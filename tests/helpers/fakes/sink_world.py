@@ -146,7 +146,7 @@ class SinkWorld:
     def script(self, **options: Any) -> Script[SinkReport]:
         number = next(self.runs)
         policy = options.pop("policy", POLICY)
-        task = TableSink(TABLE, policy, options.pop("cut_offs", CUT), options.pop("patience", None))
+        task = TableSink(TABLE, policy, options.pop("cut_offs", CUT), options.pop("wait_limit", None))
         settled = {"run": f"run-{number}", "now_us": 10_000_000_000, "settings": SETTINGS, **options}
         if not self.merges:
             settled["settings"] = replace(settled["settings"], merge_windows=())

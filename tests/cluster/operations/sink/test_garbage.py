@@ -558,20 +558,20 @@ def test_a_window_with_little_waits_for_more_or_for_its_time(tmp_path: Path) -> 
         for at in range(10):
             world.storage.put(b"owner-0", at, b"x" * 50, 1)
         world.remember()
-        report = await run_at(world, 0, settings=patient, timeouts=early)
+        report = await run_at(world, 0, settings=patient, wait_limit=early)
         assert (report.rows, report.waiting_windows, report.waiting_rows, report.files) == (0, 1, 10, 0)
         for at in range(10, 40):
             world.storage.put(b"owner-0", at, b"x" * 50, 1)
         world.remember()
-        report = await run_at(world, 1, settings=patient, timeouts=early)
+        report = await run_at(world, 1, settings=patient, wait_limit=early)
         assert (report.rows, report.waiting_rows) == (40, 0)
         assert sum(report.block_sizes.values()) == report.blocks > 0
         assert sum(report.file_sizes.values()) == report.files == 1
         world.storage.put(b"owner-0", 41, b"one more", 1)
         world.remember()
-        report = await run_at(world, 2, settings=patient, timeouts=early)
+        report = await run_at(world, 2, settings=patient, wait_limit=early)
         assert (report.rows, report.waiting_rows) == (0, 1), "a block is not written again for a row"
-        report = await run_at(world, 3, settings=patient, timeouts=late)
+        report = await run_at(world, 3, settings=patient, wait_limit=late)
         assert (report.rows, report.waiting_rows) == (1, 0)
         assert world.hot_rows() == 0
 

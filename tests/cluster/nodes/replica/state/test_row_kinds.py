@@ -12,7 +12,7 @@ from timetier.cluster.nodes.storage.rocksdb.garbage import GarbageLedger
 
 def test_no_other_file_names_a_kind_by_its_letter():
     cluster = Path(timetier.__file__).with_name("cluster")
-    files = [*cluster.glob("replica/**/*.py"), *cluster.glob("storage/**/*.py")]
+    files = [*cluster.glob("nodes/replica/**/*.py"), *cluster.glob("nodes/storage/**/*.py")]
     assert [file.name for file in files if re.search(r'b"[A-Z]"', file.read_text())] == ["row_kinds.py"]
 
 
