@@ -131,7 +131,11 @@ def late_watchers(seed: int) -> Plan:
     plan, random = transfers(seed), stream(seed, "late watchers")
     kinds = {"append": 10, "append_many": 5, "put": seed % 2 * 0.5, "delete": seed % 2 * 0.2, "page": 1}
     shape = replace(plan.shape, follows=True)
-    return replace(plan, shape=shape, operations=_operations(random, shape, 80, kinds))
+    away = Fault(len(plan.faults), 0.2 * shape.duration_s, "isolate", "follower", lasts_s=0.7 * shape.duration_s)
+    operations = _operations(random, shape, 80, kinds)
+    if seed % 2 == 0:  # a batch with times of its own may have replaced an item, which takes a restart
+        operations = [replace(one, keys=()) if one.kind.startswith("append") else one for one in operations]
+    return replace(plan, shape=shape, operations=operations, faults=[*plan.faults, away])
 
 
 def transfers(seed: int) -> Plan:
