@@ -50,7 +50,7 @@ BootId = tuple[int, int, int]
 """(replica, incarnation, boot number): one boot of one replica. Compare only boots of one replica."""
 
 Ballot = tuple[int, BootId]
-"""(round, boot). Totally ordered, and never used by two boots."""
+"""(round, boot id). Totally ordered, and never used by two boots."""
 
 SplitCall = tuple[bytes, int]
 """A client's call that went to several replicas of a group: one of its request ids, and a bit for each replica."""

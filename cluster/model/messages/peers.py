@@ -196,7 +196,7 @@ PeerMessage = SingleMessage | Accepts | AcceptedAll | ChosenAll | Unheard
 
 
 FlushMark = tuple[int, int, int]
-"""(incarnation, boot, number): in that boot, a replica's database had flushed its writes up to that number."""
+"""(incarnation, boot number, number): in that boot, a replica's database had flushed its writes up to that number."""
 NO_MARK: FlushMark = (0, 0, 0)
 
 
@@ -207,7 +207,7 @@ class PeerBatch(Message):
     incarnation_seen: int  # the receiver's incarnation as known to the sender, so that a replaced process detects it
     boot_seen: int
     messages: list[PeerMessage]
-    past: list[int] = []  # boots of the sender's earlier boots, until the receiver has confirmed the current one
+    past: list[int] = []  # the sender's earlier boot numbers, until the receiver has confirmed the current one
     full: bool = False  # the sender's disk has no space for new values
     placed: int = 0  # version of the rebalancing that the sender has applied
     calls: list[SplitCall] = []  # those of the `Write` messages that the sender took since its last batch

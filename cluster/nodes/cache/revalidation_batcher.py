@@ -74,7 +74,7 @@ class RevalidationBatcher:
         self._stopped = False
 
     def revalidate(self, pages: list[CachedPage], on_done: OnRevalidationDone) -> None:
-        """Revalidate that pages are current as of this call.
+        """Confirm that pages are current as of this call.
 
         `on_done` gets the pages that could not be revalidated, which may include pages of other callers; if the batcher
         stops, it gets all of them. It may be called before this returns.

@@ -413,7 +413,7 @@ class CacheService:
         return list(cut.values())
 
     def _begin_revalidation(self, pages: list[CachedPage], on_done: OnRevalidationDone) -> ScriptRun[list[int]]:
-        """Start a revalidation that pages are current, and report those for which it failed."""
+        """Start to revalidate pages, and report those for which it failed."""
         later: dict[CachedPage, CachedPage] = {}
 
         def done(running: ScriptRun[list[int]]) -> None:

@@ -125,7 +125,7 @@ class Output(msgspec.Struct):
 class Replica(Member):
     """A replica of one storage group; see the module's docstring.
 
-    `owned`: buckets of this group, ascending. `buckets`: number of buckets in the whole cluster. `past`: boots of
+    `owned`: buckets of this group, ascending. `buckets`: number of buckets in the whole cluster. `past`: numbers of
     earlier boots of this folder in this incarnation, oldest first. `learner`: whether the replica lost its data.
     `versions`: the version cache of this boot; None for a small one in memory. `quarantine`: that of the node; None to
     have every error raised. `wall_us`: the time for writes. `deletion_time_us`: the time by which the sink may delete

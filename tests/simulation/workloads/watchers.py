@@ -64,12 +64,12 @@ class _Copy:
 class SimWatcher:
     """One watcher, over all its boots. `changes`, `restarts`: how many it has received."""
 
-    def __init__(self, world: World, name: str, *, boots_s: float = 0.0) -> None:
-        """`boots_s`: after about this time it is killed, and the next one goes on; 0: never."""
+    def __init__(self, world: World, name: str, *, lifetime_s: float = 0.0) -> None:
+        """`lifetime_s`: after about this time it is killed, and the next one goes on; 0: never."""
         self.changes = self.restarts = self.errors = 0
         self._world = world
         self._name = name
-        self._boots_s = boots_s
+        self._lifetime_s = lifetime_s
         self._random: Random = stream(world.plan.seed, name)
         self._kept = {owner: _Copy() for owner in world.plan.shape.owners}
         self._boot: Boot | None = None
@@ -83,8 +83,8 @@ class SimWatcher:
         boot = self._boot = world.new_boot(self._name, random)
         copies = {owner: _Copy(copy.version, dict(copy.items), copy.mark) for owner, copy in self._kept.items()}
         world.loop.spawn(boot, self._follow(boot, random, copies))
-        if self._boots_s:
-            world.later(self._random.uniform(0.0, 2 * self._boots_s), self._again)
+        if self._lifetime_s:
+            world.later(self._random.uniform(0.0, 2 * self._lifetime_s), self._again)
 
     def begin_at_expiry(self) -> None:
         """Start it as soon as an item has expired, while the logs still have that; else when the faults end."""
@@ -100,12 +100,12 @@ class SimWatcher:
 
     def end(self) -> None:
         """Kill it for good."""
-        self._boots_s = 0.0
+        self._lifetime_s = 0.0
         if self._boot is not None:
             self._world.end_boot(self._boot)
 
     def _again(self) -> None:
-        if self._boots_s and self._boot is not None:
+        if self._lifetime_s and self._boot is not None:
             self._world.trace.note(self._name, "is killed")
             self._world.end_boot(self._boot)
             self.begin()
@@ -266,7 +266,7 @@ def tighten(patch: pytest.MonkeyPatch) -> None:
 
 def watch_all(world: World) -> list[SimWatcher]:
     """Start two watchers, one of which is killed now and then, and maybe a late one."""
-    processes = [SimWatcher(world, "follower"), SimWatcher(world, "mortal-follower", boots_s=0.7)]
+    processes = [SimWatcher(world, "follower"), SimWatcher(world, "mortal-follower", lifetime_s=0.7)]
     for watcher in processes:
         watcher.begin()
     if world.plan.shape.follows_late:
