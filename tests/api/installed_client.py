@@ -28,7 +28,7 @@ def _load() -> None:
     sys.modules[_THEIRS] = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(sys.modules[_THEIRS])
     # This process has NumPy, but the client's own environment has none.
-    lazy_numpy = vars(importlib.import_module(f"{_THEIRS}.cluster.support.lazy_numpy"))
+    lazy_numpy = vars(importlib.import_module(f"{_THEIRS}.cluster.base.support.lazy_numpy"))
     lazy_numpy["has_numpy"] = lambda: False
     lazy_numpy["np"].__getattr__ = _without_numpy
 

@@ -58,7 +58,7 @@ def test_an_edited_file_runs_as_it_is_now(tmp_path):
     package = tmp_path / "edited"
     shutil.copytree(ROOT / "cluster", package / "cluster", ignore=shutil.ignore_patterns("__pycache__", "*.map"))
     edit(package / "cluster/access/requests/columns.py")
-    program = "from edited.cluster.transport.columns import EDITED"
+    program = "from edited.cluster.access.requests.columns import EDITED"
     variables = {name: value for name, value in os.environ.items() if name != VARIABLE}
     assert (
         subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=variables, timeout=TIMEOUT_S).returncode == 0
