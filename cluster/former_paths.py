@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from importlib import import_module
 from importlib.machinery import ModuleSpec
+from inspect import isfunction
 from types import ModuleType
 from typing import Any, TypeVar
 
@@ -38,10 +39,13 @@ _FORMER = {present: former for former, present in _PRESENT.items()}
 def pickled_by_former_path(named: T) -> T:
     """Decorate a class or function that Ray carries between releases, and that has no public name. Never rename it."""
     definition: Any = named
-    former = _translated(definition.__module__, _FORMER)
+    present = definition.__module__
+    former = _translated(present, _FORMER)
     assert former is not None, "its folder belongs in `_MOVED`"
-    sys.modules[former] = sys.modules[definition.__module__]  # where annotations are resolved
-    definition.__module__ = former
+    sys.modules[former] = sys.modules[present]  # where annotations are resolved
+    for one in (definition, *filter(isfunction, vars(definition).values())):  # Ray pickles an actor's methods, too
+        if one.__module__ == present:
+            one.__module__ = former
     return named
 
 
