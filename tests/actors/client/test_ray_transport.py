@@ -166,7 +166,7 @@ from timetier.cluster.infra.transports.base import CallError
 from timetier.cluster.model.messages import BlockBytes, FileList, FileRemove
 
 async def main():
-    carrier = RayTransport(sys.argv[2])
+    transport = RayTransport(sys.argv[2])
     assert await transport.call("cache-0-0", BlockBytes(b"ab" * 100_000), 60) == BlockBytes(b"ba" * 100_000)
     assert all(transport.send("cache-0-0", FileRemove([str(i)])) for i in range(20))
     names = []

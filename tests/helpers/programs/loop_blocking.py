@@ -122,7 +122,7 @@ async def main(namespace: str, address: str | None) -> dict[str, float]:
             await held.measure("issue_token", store.issue_token("ann", verbs=["read"], tables=["*"], all_owners=True))
         with suppress(timetier.InvalidRequest):
             await held.measure("revoke_subject", store.revoke_subject("ann"))
-        for name in ("status", "tables", "sink_outlook", "close"):
+        for name in ("status", "tables", "table_names", "sink_outlook", "close"):
             await held.measure(name, getattr(store, name)())
     return held.seconds
 

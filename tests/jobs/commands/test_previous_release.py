@@ -166,7 +166,7 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
 @pytest.mark.full
 def test_an_unfinished_upgrade_to_the_previous_release_must_be_finished_first(tmp_path: Path) -> None:
     old, new = both_releases(tmp_path)
-    creation = old.packages / "timetier/cluster/operations/router/state/router_state.py"
+    creation = old.packages / "timetier/cluster/router/state/router_state.py"
     creation.write_text(
         creation.read_text().replace("= ray_session, CLUSTER_VERSION", "= ray_session, CLUSTER_VERSION - 1")
     )
