@@ -29,7 +29,7 @@ KILLED_BACKUP = """
 import os, signal, sys
 from pathlib import Path
 from clusters.many_groups import play
-from timetier.cluster.operations.backup import cold_files
+from timetier.cluster.operations.backup.archive import cold_files
 from timetier.cluster.operations.backup.take.take import take_backup
 from timetier.cluster.operations.backup.archive.target import Target
 
