@@ -8,12 +8,14 @@ import os
 import re
 import shutil
 import signal
+from itertools import islice
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pyarrow as pa
 import pytest
-from programs import checked_load, keyed_load, old_items
+from programs import checked_load, keyed_load, meter_readings, old_items
 from programs.releases import PREVIOUS_COMMIT, PREVIOUS_VERSION, ROOT, unpack
 from support.waiting import until
 from timetier import __version__
@@ -66,8 +68,8 @@ def output_of(program: Any) -> str:
     return str(out)
 
 
-def run_old_items(release: Release, action: str) -> None:
-    with release.process(old_items.__file__, action, stderr=None) as program:
+def run_program(release: Release, module: ModuleType, action: str) -> None:
+    with release.process(str(module.__file__), action, stderr=None) as program:
         output_of(program)
 
 
@@ -95,7 +97,7 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
         stack.callback(stop_local_ray, old.data, kill=True)
         url = old.run("up", "--config", str(config))["gateways"][0]["url"]
         token = old.run("token", "create", "load", "--table", "moments", "--write", "--read")["token"]
-        run_old_items(old, "write")
+        run_program(old, old_items, "write")
         windows = old.run("sink", "--table", old_items.TABLE, "--by-event-time")["blocks"]  # each has one block
         assert windows >= 10 * old_items.WINDOWS
         loads = [
@@ -140,7 +142,7 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
         assert new.run("upgrade", "--finish")["cluster_version"] == CLUSTER_VERSION
         assert new.run("config", "show")["older"] == []
         assert merged + new.run("sink")["merged_windows"] >= windows and has_secret(new.data)
-        run_old_items(old, "delete")
+        run_program(old, old_items, "delete")
         assert new.run("sink", "--purge")["purged"]
         assert not has_secret(new.data) and window_lengths(new.data) == {old_items.WINDOWS}
         assert min(int(output_of(reader)) for reader in readers) > 1
@@ -161,6 +163,42 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
         reports = [json.loads(load.communicate(timeout=COMMAND_S)[0]) for load in loads]
     print(reports)
     assert [(one["version"], one["failed"]) for one in reports] == [(old.version, []), (new.version, [])]
+
+
+@pytest.mark.full
+def test_exports_of_both_releases_go_on_through_an_upgrade(tmp_path: Path) -> None:
+    """An export waits while nobody reads its output. So each stage of the upgrade gets a part of it."""
+    old, new = both_releases(tmp_path)
+    config = tmp_path / "config.yaml"
+    config.write_text(CONFIG)
+    written = meter_readings.readings()
+    with contextlib.ExitStack() as stack:
+        stack.callback(stop_local_ray, old.data, kill=True)
+        old.run("up", "--config", str(config))
+        run_program(old, meter_readings, "write")
+        sunk = old.run("sink", "--before", str(meter_readings.TIMES[1]), "--by-event-time")["rows"]
+        assert sunk == len(meter_readings.OWNERS)
+        command = "-m", "timetier.jobs.command_line", "export", meter_readings.TABLE, "-"
+        exports = {stack.enter_context(one.process(*command, stderr=None)): list[str]() for one in (old, new)}
+
+        def read_a_quarter() -> None:
+            for export, lines in exports.items():
+                lines += islice(export.stdout, len(written) // 4)
+                assert export.poll() is None
+
+        read_a_quarter()
+        run_program(new, meter_readings, "sum")
+        with new.begin("upgrade") as upgrade:
+            wait_for_line(upgrade, "restarting storage-")
+            read_a_quarter()
+            output_of(upgrade)
+        assert new.run("upgrade", "--finish")["cluster_version"] == CLUSTER_VERSION
+        run_program(new, meter_readings, "sum")
+        for export, lines in exports.items():
+            items = [json.loads(line) for line in (*lines, *export.stdout)]
+            assert export.wait(COMMAND_S) == 0
+            assert len(items) == len(written)
+            assert {(item["owner"], item["timestamp"]): json.loads(item["value"]) for item in items} == written
 
 
 @pytest.mark.full
