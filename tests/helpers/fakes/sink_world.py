@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from support import virtual_time
 from timetier.cluster.base.support.counters import Counters
 from timetier.cluster.infra.scripting.drive import drive
 from timetier.cluster.infra.scripting.effects import Call, CallFailed, Script, Sleep
@@ -215,7 +216,7 @@ def with_world(folder: Path, test: Callable[[SinkWorld], Awaitable[None]], group
         finally:
             await world.stop()
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def crash_after(script: Script[SinkReport], steps: int) -> Script[SinkReport]:

@@ -7,10 +7,13 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from fakes.sink_world import SETTINGS, Crashed, SinkWorld, answers, crash_after, is_link_write, with_world
+from fakes.sink_world import SETTINGS, Crashed, SinkWorld, Stepper, answers, crash_after, is_link_write, with_world
 from timetier.cluster.infra.scripting.drive import drive
+from timetier.cluster.model.messages import FileWrite
 from timetier.cluster.operations.sink.plan import CutOffs
 from timetier.cluster.operations.sink.settings import SinkSettings
+
+BY_A_COLD_NODE = "fenced: cold-0-0: epoch 1 of the sink is outdated: a run with epoch 2 has begun"
 
 
 def test_of_two_runs_at_once_one_is_fenced_and_nothing_is_lost(tmp_path: Path) -> None:
@@ -19,7 +22,7 @@ def test_of_two_runs_at_once_one_is_fenced_and_nothing_is_lost(tmp_path: Path) -
         first, second = await asyncio.gather(world.run(), world.run())
         world.check()
         stopped, other = sorted((first, second), key=lambda report: not report.fenced)
-        assert stopped.fenced == f"fenced by run {other.run}, epoch {other.epoch}"
+        assert stopped.fenced in (f"fenced by run {other.run}, epoch 2", BY_A_COLD_NODE)  # whichever it meets first
         assert stopped.errors == [f"this run has stopped: {stopped.fenced}"]
         assert (other.fenced, other.errors) == ("", [])
         assert {stopped.epoch, other.epoch} == {1, 2}
@@ -29,6 +32,22 @@ def test_of_two_runs_at_once_one_is_fenced_and_nothing_is_lost(tmp_path: Path) -
         assert world.hot_rows() == 0
         named = {block.file for link in world.storage.all_links() for block in link.blocks}
         assert {path.name for path in world.files()} == named
+
+    with_world(tmp_path, body)
+
+
+def test_a_run_that_is_overtaken_after_its_own_check_is_fenced_by_the_cold_node(tmp_path: Path) -> None:
+    async def body(world: SinkWorld) -> None:
+        world.load(8, 10)
+        stale = Stepper(world.script(), world.network.transport("sink"))
+        while not (isinstance(stale.effect, list) and isinstance(stale.effect[0].message, FileWrite)):
+            await stale.step()
+        assert (await world.run()).errors == []
+        files, stopped = world.files(), await stale.finish()
+        assert stopped.fenced == BY_A_COLD_NODE
+        assert stopped.errors == [f"this run has stopped: {stopped.fenced}"]
+        assert world.files() == files
+        world.check()
 
     with_world(tmp_path, body)
 
