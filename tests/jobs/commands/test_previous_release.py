@@ -181,16 +181,17 @@ def test_exports_of_both_releases_go_on_through_an_upgrade(tmp_path: Path) -> No
         command = "-m", "timetier.jobs.command_line", "export", meter_readings.TABLE, "-"
         exports = {stack.enter_context(one.process(*command, stderr=None)): list[str]() for one in (old, new)}
 
-        def read_a_quarter() -> None:
+        def read_an_eighth() -> None:
+            """An export reads a third of this table ahead, and the last stage is to need the nodes, too."""
             for export, lines in exports.items():
-                lines += islice(export.stdout, len(written) // 4)
+                lines += islice(export.stdout, len(written) // 8)
                 assert export.poll() is None
 
-        read_a_quarter()
+        read_an_eighth()
         run_program(new, meter_readings, "sum")
         with new.begin("upgrade") as upgrade:
             wait_for_line(upgrade, "restarting storage-")
-            read_a_quarter()
+            read_an_eighth()
             output_of(upgrade)
         assert new.run("upgrade", "--finish")["cluster_version"] == CLUSTER_VERSION
         run_program(new, meter_readings, "sum")
