@@ -15,14 +15,13 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
-from timetier.cluster.access.requests.reads_and_writes import WriteRequest, write
 from timetier.cluster.api.client.store import AsyncStore
 from timetier.cluster.infra.folders.folder_identity import open_identity
 from timetier.cluster.infra.scripting.drive import drive
 from timetier.cluster.model.blocks.block import SCHEMA, FileBuilder, checksum
 from timetier.cluster.model.blocks.ipc_file import message_of
 from timetier.cluster.model.blocks.link import FORMAT, Block, Link, encode_link
-from timetier.cluster.model.keys import item_key, priority, system_timeline, timeline_hash, timeline_key
+from timetier.cluster.model.keys import item_key, priority, timeline_hash, timeline_key
 from timetier.cluster.model.messages import PUT
 from timetier.cluster.model.placement.topology import Topology
 from timetier.cluster.nodes.replica.state.rows import (
@@ -41,6 +40,7 @@ from timetier.cluster.operations.sink.cold_calls import copy_to_node
 from timetier.cluster.operations.sink.settings import SinkSettings
 
 from ..harness.posts import post
+from .years_model import write_links
 
 TABLE = b"feed"
 BUCKETS, BUCKET = 64, 0  # the others stay empty
@@ -48,7 +48,7 @@ WINDOW_US = 30 * 86_400 * 1_000_000
 VALUE_BYTES = 40
 _FIRST_WINDOW = 500  # in 2011
 _BLOCK_ROWS = 4_096
-_SETTINGS = SinkSettings(call_timeout_s=60.0, write_timeout_s=120.0)
+_SETTINGS = SinkSettings(call_timeout_s=60.0)
 
 
 def start_of(window: int) -> int:
@@ -101,7 +101,7 @@ class BigBucket:
 
     async def fill_cold(self, store: AsyncStore) -> list[int]:
         """Give files to the cold nodes and write their links, as the sink does. Return the bytes of each link."""
-        view, topology = store.view, store.view.routing.topology
+        topology = store.view.routing.topology
         sizes: list[int] = []
         links: list[Link] = []
         for window in range(self.windows):
@@ -115,11 +115,8 @@ class BigBucket:
             for node in (topology.cold_node(0, replica) for replica in range(topology.cold_replicas)):
                 await drive(copy_to_node(node, builder.file, 0, data, checksum(data), 0, _SETTINGS), store.transport)
             for link in links:
-                request = WriteRequest(system_timeline(BUCKET), bytes((PUT,)), [link.key], [encode_link(link)])
-                (outcome,) = await drive(write(view, [request], _SETTINGS.write_timeout_s), store.transport)
-                if not isinstance(outcome, int):
-                    raise outcome
-                sizes.append(len(request.values[0]))
+                await write_links(store, BUCKET, [link])
+                sizes.append(len(encode_link(link)))
             links = []
         return sizes
 

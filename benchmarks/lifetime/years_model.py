@@ -31,7 +31,7 @@ from timetier.cluster.model.blocks.link import Link, encode_link
 from timetier.cluster.model.blocks.rows import Rows
 from timetier.cluster.model.config.model import Config
 from timetier.cluster.model.keys import bucket_of, item_key, priority, system_timeline, timeline_key
-from timetier.cluster.model.messages import PUT
+from timetier.cluster.model.messages import POINT, PUT, Check, Checked, pack_i64, unpack_i64
 from timetier.cluster.nodes.replica.state import rows
 from timetier.cluster.nodes.replica.state.trim_queue import SWEPT_KEY
 from timetier.cluster.nodes.storage.rocksdb.engine import RocksEngine
@@ -48,6 +48,7 @@ WEEK, WINDOW = 7 * DAY, 30 * DAY
 START = 630 * WINDOW  # in 2021
 ALL_BUCKETS, BUCKET_OWNERS = 1_024, 1_000  # of the cluster that is modelled
 _LOG_ENTRIES = 256
+_LINKS_S, _POLL_S = 120.0, 0.01
 _MAX_WAIT_S = 600.0
 
 
@@ -156,18 +157,34 @@ async def all_links(store: AsyncStore, model: Model) -> list[Link]:
     return [link for links in found.values() for link in links]
 
 
+async def write_links(store: AsyncStore, bucket: int, links: Sequence[Link]) -> None:
+    """Write links of a bucket in one entry, and wait until each replica of the only storage group has applied it.
+
+    A replica evicts rows only after it has their link. Prepared folders lack the rows from the start, so a replica
+    that has missed a link would leave its items out of a page.
+    """
+    timeline = system_timeline(bucket)
+    columns = bytes((PUT,)) * len(links), [link.key for link in links], list(map(encode_link, links))
+    (outcome,) = await drive(write(store.view, [WriteRequest(timeline, *columns)], _LINKS_S), store.transport)
+    if not isinstance(outcome, int):
+        raise outcome
+    question = Check([timeline], pack_i64([-1]), bytes((POINT,)), [item_key(0)], bytes(4))
+    async with asyncio.timeout(_LINKS_S):
+        for node in store.view.routing.storage_nodes(0):
+            while True:
+                answer = await store.transport.call(node, question, _LINKS_S)
+                if isinstance(answer, Checked) and unpack_i64(answer.chosen)[0] >= outcome:
+                    break
+                await asyncio.sleep(_POLL_S)
+
+
 async def put_links(store: AsyncStore, links: Sequence[Link]) -> None:
     """Write links, those of a bucket in one entry, and wait for the replicas."""
     by_bucket: dict[int, list[Link]] = {}
     for link in links:
         by_bucket.setdefault(link.bucket, []).append(link)
     for bucket, own in by_bucket.items():
-        columns = bytes((PUT,)) * len(own), [link.key for link in own], list(map(encode_link, own))
-        (outcome,) = await drive(
-            write(store.view, [WriteRequest(system_timeline(bucket), *columns)], 60), store.transport
-        )
-        if not isinstance(outcome, int):
-            raise outcome
+        await write_links(store, bucket, own)
     await until_evicted(store, _MAX_WAIT_S)
 
 
