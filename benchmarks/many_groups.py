@@ -32,7 +32,6 @@ from timetier.cluster.model.config.model import BUCKETS_PER_GROUP, Config, Zones
 from timetier.cluster.model.config.placement import NodePlace, place_nodes
 from timetier.cluster.model.messages import OwnersList, TableChanges
 from timetier.cluster.model.placement.address import Address
-from timetier.cluster.model.placement.routing import Routing
 from timetier.cluster.model.placement.topology import Topology
 from timetier.cluster.model.placement.topology_codec import decode_topology
 from timetier.cluster.model.timelines.partitions import PARTITIONS
@@ -87,10 +86,14 @@ def _cpu_ms(work: Callable[[], object]) -> float:
 async def _client(topology: Topology) -> Report:
     """Return the memory of a new client, and its CPU time for another topology."""
     encoded = msgspec.msgpack.encode(topology)
-    Routing(topology)  # builds the static map, which all clients of a process share
+
+    def new_client() -> tuple[DirectTransport, AsyncStore]:
+        transport = DirectTransport(bytes.fromhex(SECRET), host_id=host_id())
+        return transport, AsyncStore(transport, decode_topology(encoded), FixedTopology())
+
+    await new_client()[1].close()  # builds what all clients of a process share, such as the static map
     tracemalloc.start()
-    transport = DirectTransport(bytes.fromhex(SECRET), host_id=host_id())
-    store = AsyncStore(transport, decode_topology(encoded), FixedTopology())
+    transport, store = new_client()
     held, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
 
