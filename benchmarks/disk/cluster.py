@@ -38,8 +38,8 @@ class PreparedCluster:
         of_nodes, of_clients = list(self._disk.prefix), []
         if self._earlier is not None:
             (folder / "timetier").symlink_to(self._earlier)
-            of_clients = ["env", f"PYTHONPATH={folder}"]
-            of_nodes += [*of_clients, "env", f"--chdir={self._earlier}"]
+            of_clients = ["env", f"--chdir={self._earlier}", f"PYTHONPATH={folder}"]  # so with its own benchmarks
+            of_nodes += of_clients
         try:
             self.nodes = self._started.enter_context(NodeProcesses(folder, self._config, prefix=of_nodes))
         except RuntimeError as error:

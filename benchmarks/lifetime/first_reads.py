@@ -24,6 +24,7 @@ from typing import Any
 from timetier.jobs.commands.common import table_of
 
 from ..harness.command import Report, progress, temporary_folder
+from ..harness.earlier import with_earlier_release
 from ..harness.processes import ROOT, WorkerError
 from ..systems.servers import Postgres
 from .first_reads_data import SOURCE, Source, read_source
@@ -79,14 +80,13 @@ class _Side:
 @contextlib.contextmanager
 def _started(tree: Path, job: str, folder: Path, *numbers: float) -> Iterator[_Side]:
     """Run a job with the package in `tree`."""
-    with temporary_folder("path") as path:
-        (path / "timetier").symlink_to(tree)
+    with with_earlier_release(tree, Path(__file__).parent) as code:
         command = [sys.executable, "-m", f"{__package__}.first_reads_side", job, str(folder), *map(str, numbers)]
         variables = os.environ | {
-            "PYTHONPATH": os.pathsep.join(filter(None, [str(path), os.environ.get("PYTHONPATH")]))
+            "PYTHONPATH": os.pathsep.join(filter(None, [str(code), os.environ.get("PYTHONPATH")]))
         }
         with subprocess.Popen(
-            command, cwd=ROOT, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+            command, cwd=code, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE
         ) as process:
             try:
                 yield _Side(process)

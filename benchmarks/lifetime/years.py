@@ -24,6 +24,7 @@ from math import ceil
 from pathlib import Path
 
 from ..harness.command import Report, progress, temporary_folder
+from ..harness.earlier import with_earlier_release
 from ..harness.processes import ROOT, WorkerError
 from ..systems.servers import Postgres
 from .years_calls import Figures
@@ -55,13 +56,12 @@ _ROWS = {
 
 def _job(tree: Path, name: str, folder: Path, model: Model, *arguments: int) -> Figures:
     """Run a job with the package in `tree`. Raises WorkerError."""
-    with temporary_folder("path") as path:
-        (path / "timetier").symlink_to(tree)
+    with with_earlier_release(tree, Path(__file__).parent) as code:
         job = [name, str(folder), json.dumps(asdict(model)), *map(str, arguments)]
         done = subprocess.run(
             [sys.executable, "-m", "benchmarks.lifetime.years_job", *job],
-            cwd=ROOT,
-            env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, [str(path), os.environ.get("PYTHONPATH")]))},
+            cwd=code,
+            env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, [str(code), os.environ.get("PYTHONPATH")]))},
             capture_output=True,
             text=True,
             check=False,
