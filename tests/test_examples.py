@@ -330,7 +330,7 @@ def test_under_uv_run_programs_and_commands_connect_and_upload_nothing(
 
 def test_the_figures_of_the_readme_are_the_measured_ones():
     measured = (ROOT / "docs" / "reference" / "performance.md").read_text().splitlines()
-    rows = [re.findall(r" ([\d,]+) (?=\|)", line) for line in (ROOT / "README.md").read_text().splitlines()]
+    rows = [re.findall(r" ([\d,.]+) (?=\|)", line) for line in (ROOT / "README.md").read_text().splitlines()]
     assert any(rows)
     for figures in rows:
         assert any(all(f"| {figure} " in line for figure in figures) for line in measured), figures
