@@ -129,6 +129,13 @@ def test_the_second_tier_has_all_events_of_machines_and_both_ends_of_the_version
     assert steps <= set(commands["full"])
 
 
+@pytest.mark.parametrize("script", ["full", "soak"])
+def test_a_later_tier_installs_all_that_the_gate_installs(commands: dict[str, list[str]], script: str) -> None:
+    installing = {command for command in commands["run"] if command.startswith(("install_", "add_the_"))}
+    assert "add_the_apps" in installing
+    assert installing <= set(commands[script])
+
+
 def test_the_soak_has_only_further_seeds_and_benchmarks(tiers: dict[str, set[str]]) -> None:
     others = {test.partition("[")[0] for test in tiers["soak"] if not test.startswith(BENCHMARKS)}
     assert others - {test.partition("[")[0] for test in tiers["run"] | tiers["full"]} == set()
