@@ -13,7 +13,7 @@ pytestmark = pytest.mark.soak
 
 @pytest.fixture
 def earlier(tmp_path: Path) -> tuple[str, str]:
-    unpack(PREVIOUS_COMMIT, tmp_path / "earlier", "benchmarks", "local_store")
+    unpack(PREVIOUS_COMMIT, tmp_path / "earlier", "benchmarks", "local_store", "tests/helpers")
     return "--earlier", str(tmp_path / "earlier")
 
 
