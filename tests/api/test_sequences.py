@@ -370,3 +370,12 @@ def test_a_restore_brings_back_items_that_a_watcher_has_not_seen(table: str) -> 
         api.restore()
         api.resume()
         api.consume(table)
+
+
+@pytest.mark.medium
+def test_the_first_horizon_gives_a_timeline_one_version_though_a_replica_has_not_learned_it_yet() -> None:
+    with checked(Shape(groups=1, caches=1, buckets=128, block_rows=4, tight=False)) as api:
+        api.backup()
+        api.put_run("expiring", 7, (START_S - 10 * DAY_S) * 1_000 + 1, 1, 30)
+        api.sink("expiring", (START_S + 2 * DAY_S) * 1_000 - 1)
+        assert api.store.table("expiring").timeline(7).version == 2

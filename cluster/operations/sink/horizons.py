@@ -12,12 +12,12 @@ from collections import Counter
 from ...access.catalog.erasure_records import folders_timeline
 from ...access.catalog.horizon_lowering import renew_versions
 from ...access.requests.reads_and_writes import WriteRequest, write
-from ...access.requests.single_calls import read_version
+from ...access.requests.single_calls import read_stored, read_version
 from ...errors import TimeTierError, Unavailable, VersionConflict
 from ...infra.scripting.bucket_ownership import by_group
 from ...infra.scripting.effects import Script
 from ...infra.scripting.replicas import Query, ask_any, outcome_of, replicas_of
-from ...model.blocks.link import horizon_key
+from ...model.blocks.link import decode_horizon, horizon_key
 from ...model.keys import MIN_TIMESTAMP, bucket_of, system_timeline
 from ...model.messages import PUT, AskVersions, Versions, unpack_i64
 from ...model.timelines.version_bases import has_public_versions
@@ -59,7 +59,17 @@ def before_first_horizon(run: SinkRun, table: bytes, buckets: list[int]) -> Scri
             asking = read_version(run.view, folders_timeline(run.view), run.settings.call_timeout_s)
             run.has_backups = (yield from outcome_of(asking)) != 0
         if run.has_backups:
-            yield from renew_versions(run.view, table, buckets)
+            yield from renew_versions(run.view, table, (yield from _still_without_horizon(run, table, buckets)))
+
+
+def _still_without_horizon(run: SinkRun, table: bytes, buckets: list[int]) -> Script[list[int]]:
+    """Leave out buckets whose horizon only the replica that was asked has not learned yet, as just after its write."""
+    systems, keys = list(map(system_timeline, buckets)), [horizon_key(table)] * len(buckets)
+    found = yield from outcome_of(read_stored(run.view, systems, keys, run.settings.call_timeout_s))
+    if isinstance(found, TimeTierError):
+        return buckets  # one version too many harms nothing
+    items = zip(buckets, found.items, strict=True)
+    return [bucket for bucket, item in items if item is None or decode_horizon(item.value) == MIN_TIMESTAMP]
 
 
 def _has_data(run: SinkRun) -> Script[bool]:
