@@ -16,12 +16,13 @@ from support.local_stores import local_in_this_process
 from support.waiting import TIMEOUT_S, until
 from timetier import LocalStore
 from timetier.cluster.nodes.storage.clock_monitor import ClockMonitor
+from timetier.cluster.operations.backup.archive.format import Manifest
 from timetier.local_store import server
 from timetier.local_store.clock import Clock
 
 from .checked import Checked
 from .cluster import Shape
-from .model import DAY_S, LEAST, POLICIES, START_S
+from .model import DAY_S, LEAST, POLICIES, START_S, Owner, raw
 from .steps import Steps
 
 DAILY = {"cold_after": "1d", "window": "1d"}
@@ -38,7 +39,11 @@ CONFIG = {
 
 
 class LocalChecked(Checked):
-    """Whatever would stop a node closes the store, and opens it again."""
+    """Whatever would stop a node closes the store, and opens it again.
+
+    `_erased`: the owners that a restore erases again, each with its tables. This store has a Router, which records
+    erasures in the folder of backups. A restored one is a drill, and records none.
+    """
 
     loop: Any
     cluster: Any
@@ -46,6 +51,7 @@ class LocalChecked(Checked):
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
+        self._erased: list[tuple[bytes, list[str] | None]] = []
         super().__init__(Shape(buckets=64))
 
     def _begin(self, shape: Shape) -> None:
@@ -115,6 +121,21 @@ class LocalChecked(Checked):
         super().drop_table(table)
         self.model.policies.pop(table, None)
 
+    def erase_owner(self, owner: Owner, tables: list[str] | None = None) -> None:
+        super().erase_owner(owner, tables)
+        if self._clusters == 1:
+            self._erased.append((raw(owner), tables))
+
+    def backup(self) -> None:
+        super().backup()
+        self._erased.clear()
+
+    def _note_restore(self, manifest: Manifest) -> None:
+        for (table, owner), timeline in list(self.model.timelines.items()):
+            if timeline.version and any(owner == its and table in (tables or [table]) for its, tables in self._erased):
+                timeline.erased_at = self.model.write(table, owner, span=timeline.rows)
+        super()._note_restore(manifest)
+
     def restart(self, tier: str = "") -> None:
         self.close()
 
@@ -176,3 +197,15 @@ def test_the_store_closes_before_it_has_stored_the_skipped_days(api: LocalChecke
         api.pass_days(12)
         api.restart()
     api.sink("expiring")
+
+
+@pytest.mark.long
+def test_an_owner_who_was_erased_since_the_backup_stays_erased_in_each_restore(api: LocalChecked) -> None:
+    for owner in "ab":
+        api.put("plain", owner, START_S * 1_000_000, b"v")
+    api.backup()
+    api.erase_owner("a")
+    for _ in range(2):
+        api.restore()
+        assert [api.store.table("plain").count(owner) for owner in "ab"] == [0, 1]
+        api.erase_owner("b")  # in a drill
