@@ -181,6 +181,7 @@ def test_lost_cold_files_come_from_earlier_backups_or_are_named(tmp_path: Path, 
         await back_up(cluster, "night")
         await cluster.table.put_many([("a", YEAR_US, b"lost"), ("a", 3 * YEAR_US, b"hot")])
         await cluster.sink(before=2 * YEAR_US)
+        await cluster.quiesce()  # else the survivor may still have the row
         files = list((cluster.folder / "cold-0-2").rglob("*.arrow"))
         lost.update(path.name for path in files if not (tmp_path / "backups" / "cold" / path.name).exists())
         await cluster.stop_nodes("cold-0-2")
