@@ -27,7 +27,7 @@ def quick_report(
         env=environment,
         capture_output=True,
         text=True,
-        timeout=600,
+        timeout=1_100,  # just below pytest's limit: the largest run takes ten minutes on a slow machine
         check=False,
     )
     assert done.returncode == 0, done.stderr
